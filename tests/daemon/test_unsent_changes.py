@@ -20,7 +20,7 @@ FILM = Described("write", "/media/film", "alice.media.collective", 5, "the stora
 
 async def open_journal(home: Path) -> tuple[JournalFolder, Journal]:
     folder = JournalFolder(home, JournalSettings(reserve_bytes=0, reserve_share=0), b"boot", SILENT)
-    return folder, await folder.open()
+    return folder, await folder.open(Path("/mnt"))
 
 
 async def test_what_a_mount_holds_is_told_while_it_runs_and_after(tmp_path: Path) -> None:

@@ -506,3 +506,30 @@ def test_a_command_comes_after_the_unsent_changes_of_a_mount(federation: Federat
     alice.ok("get", "/media", tmp_path / "got")
     found = {path.parent.name: path.read_bytes() for path in (tmp_path / "got").rglob("file")}
     assert found == {"removed": b"old", "renamed": b"new", "renamed.old": b"old", "kept.old": b"old"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(110)
+def test_each_mount_shows_its_own_unsent_files_after_a_crash(alice: Home, tmp_path: Path) -> None:
+    """In whichever order they start. The files of the two that do not come back are sent too."""
+    contents = {name: os.urandom(100_000) for name in ("one", "two", "three", "four")}
+    tops = {name: mounted(alice, tmp_path / name) for name in contents}
+    for name, top in tops.items():
+        (top / name).mkdir()
+    node = alice.node_pid()
+    os.kill(node, signal.SIGSTOP)
+    try:
+        for name, top in tops.items():
+            (top / name / "file").write_bytes(contents[name])
+        for name in tops:
+            os.kill(mount_pid(alice, tmp_path / name), signal.SIGKILL)
+            os.system(f"umount -l {tmp_path / name}")
+        wait_for(lambda: '"event": "heir.began"' in (alice.path / "mount.log").read_text(), "the recovery process")
+        for name in ("two", "one"):
+            alice.ok("mount", tmp_path / name)
+            assert (tops[name] / name / "file").read_bytes() == contents[name]
+    finally:
+        os.kill(node, signal.SIGCONT)
+    wait_for(
+        lambda: {file.parent.name: file.read_bytes() for file in tops["one"].glob("*/file")} == contents, "all files"
+    )

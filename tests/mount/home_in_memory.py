@@ -244,7 +244,7 @@ async def mount_in_memory(
     """A file system over the home; its journal lies in `journals`, and is taken up again by the next one there."""
     journals.mkdir(exist_ok=True)
     folder = JournalFolder(journals, JournalSettings(reserve_bytes=0, reserve_share=0), b"boot" * 4, observer)
-    journal = await folder.open()
+    journal = await folder.open(Path("/mnt"))
     committer = committer or MemoryCommitter(coordinator)
     clock = RealClock()
     reader = ContentReader(Sources(coordinator.open_source), MountSettings(journals), observer)

@@ -226,7 +226,7 @@ async def mounted(
     world: World, committer: MemoryCommitter | None = None, journals: Path | None = None, *, may_rest: bool = False
 ) -> AsyncIterator[Mount]:
     folder = JournalFolder(journals or world.folder / "mounts", SETTINGS, b"boot", SILENT)
-    journal = await folder.open()
+    journal = await folder.open(Path("/mnt"))
     committer = committer or world.committer()
     dirty, clock, settled = DirtyTable(StorageNeed(Space, time.monotonic)), ManualClock(), []
     author = Author(ALICE, f"client@{ALICE}")

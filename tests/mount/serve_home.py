@@ -60,7 +60,7 @@ async def serve(folder: Path, federation: TestFederation) -> None:
     with coordinator_of(federation, FolderContents(folder / "contents")) as (coordinator, open_reader):
         settings = JournalSettings(reserve_bytes=0, reserve_share=0)
         journals = JournalFolder(folder / "journals", settings, b"boot" * 4, SILENT)
-        journal = await journals.open()
+        journal = await journals.open(Path("/mnt"))
         committer = MemoryCommitter(coordinator)
         library = open_reader()
         observer = PrintingObserver()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
 import threading
@@ -20,7 +21,6 @@ from typing_extensions import Buffer
 from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.observe import SILENT
 from collective.core.sizes import GIB, KIB, MIB
-from collective.mount.journal import directory
 from collective.mount.journal import journal as journal_module
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
@@ -58,9 +58,11 @@ class Place:
         self.path = path
         self._open: list[tuple[Journal, JournalFolder]] = []
 
-    async def open(self, boot: bytes = BOOT, settings: JournalSettings = SETTINGS, path: Path | None = None) -> Journal:
+    async def open(
+        self, boot: bytes = BOOT, settings: JournalSettings = SETTINGS, path: Path | None = None, at: str = "/mnt"
+    ) -> Journal:
         folder = JournalFolder(path or self.path, settings, boot, SILENT)
-        journal = await folder.open()
+        journal = await folder.open(Path(at))
         self._open.append((journal, folder))
         return journal
 
@@ -612,95 +614,29 @@ async def test_a_failed_sync_counts_also_when_nobody_waits_for_it(
         await journal.sync()
 
 
-async def test_one_journal_per_mount_and_the_next_takes_over(place: Place) -> None:
-    """A running mount's journal is left alone; those of dead ones come into the new one, with their data."""
-    running = await place.open()
-    kept = running.append_operation(STORE, operation(b"running"))
-    for index in range(2):
-        path = place.path / f"journal-{index + 7}"
-        shutil.copytree(next(iter(place.path.glob("journal-*"))), path)
-        dead = await place.open()
-        number = INO + index
-        base = BaseRecord(0, number, STORE, feed_pb2.Content(), 0, 1, 1, upto=dead.last_seq)
-        dead.append_base(base)
-        seq = await dead.append_write(number, 0, b"data %d" % index, 1)
-        staged = submit_pb2.StagedOperation(operation=operation(b"flush"))
-        dead.hold_flush(FlushRecord(0, number, STORE, staged, upto=seq, place=seq))
-        await place.close(dead)
-    taker = await place.open()
-    writes = [record for record in taker.recovered if isinstance(record, WriteRecord)]
-    assert sorted(data_of(taker, record) for record in writes) == [b"data 0", b"data 1"]
-    for record in taker.recovered:
-        if isinstance(record, FlushRecord):
-            (write,) = [one for one in writes if one.ino == record.ino]
-            assert record.upto == record.place == write.seq
-    assert set(running._live) == {kept}
-    again = await place.open(path=place.copy("killed"))
-    assert {record.ino for record in again.recovered if isinstance(record, WriteRecord)} == {INO, INO + 1}
+async def names_recovered(place: Place, at: str) -> list[bytes]:
+    return [record.operation.create.name for record in (await place.open(at=at)).recovered]
 
 
-async def test_what_goes_with_a_create_is_moved_with_it(place: Place) -> None:
-    """Into another journal, where all has other numbers; what belongs to a create that was answered stays behind."""
-    for content in (b"first", b"second"):
-        number = INO + len(content)
-        journal = await place.open(path=place.path.with_name(content.decode()))
-        answered = journal.append_operation(STORE, operation(b"answered"))
-        made = journal.append_operation(STORE, operation(content))
-        seq = await journal.append_write(number, 0, content, 1, store_id=STORE)
-        journal.hold_flush(FillRecord(0, number, seq, answered, 0))
-        journal.hold_flush(FillRecord(0, number, seq, made, len(content)))
-        journal.settle([answered])
+@pytest.mark.parametrize("order", list(itertools.permutations(["/a", "/idle", "/not utf-8 \udce9\n"])))
+async def test_each_mount_resumes_the_journal_of_its_mountpoint(place: Place, order: tuple[str, ...]) -> None:
+    journals = {at: await place.open(at=at) for at in sorted(order)}
+    for at, journal in journals.items():
+        if at != "/idle":
+            journal.append_operation(STORE, operation(os.fsencode(at)))
         await place.close(journal)
-    shutil.copytree(place.path.with_name("first") / "journal-1", place.path / "journal-1")
-    shutil.copytree(place.path.with_name("second") / "journal-1", place.path / "journal-2")
-    journal = await place.open()
-    found = {record.seq: record for record in journal.recovered}
-    fills = [record for record in found.values() if isinstance(record, FillRecord) and record.create_seq in found]
-    assert [record.mtime_ns for record in fills] == [5, 6]
-    for record, content in zip(fills, (b"first", b"second"), strict=True):
-        made = found[record.create_seq]
-        assert isinstance(made, OperationRecord)
-        write = found[record.upto]
-        assert made.operation.create.name == data_of(journal, write) == content
-        assert isinstance(write, WriteRecord)
-        assert write.store_id == STORE
-    assert len([record for record in found.values() if isinstance(record, FillRecord)]) == 3, "one that was here before"
+    for at in order:
+        assert await names_recovered(place, at) == ([] if at == "/idle" else [os.fsencode(at)])
 
 
-async def test_changes_of_one_file_in_two_journals_are_not_mixed(place: Place) -> None:
-    """The second journal stays as it is until the first is sent."""
-    for content in (b"first", b"second"):
-        other = place.path.with_name(content.decode())
-        journal = await place.open(path=other)
-        journal.append_base(BaseRecord(0, INO, STORE, feed_pb2.Content(), 0, 1, 1))
-        await journal.append_write(INO, 0, content, 1)
-        await place.close(journal)
-    shutil.copytree(place.path.with_name("first") / "journal-1", place.path / "journal-1")
-    shutil.copytree(place.path.with_name("second") / "journal-1", place.path / "journal-2")
-    journal = await place.open()
-    assert [data_of(journal, record) for record in journal.recovered if isinstance(record, WriteRecord)] == [b"first"]
-    journal.settle([record.seq for record in journal.recovered])
-    await place.close(journal)
-    journal = await place.open()
-    assert [data_of(journal, record) for record in journal.recovered if isinstance(record, WriteRecord)] == [b"second"]
-
-
-async def test_a_journal_that_does_not_fit_into_another_is_left_whole(place: Place) -> None:
-    """The mount starts, and sends no part of it: that would be half a file."""
-    for number in (1, 2):
-        other = place.path.with_name(f"other-{number}")
-        journal = await place.open(path=other)
-        await journal.append_write(INO + number, 0, b"x" * (200 * KIB), 1, store_id=STORE)
-        journal.append_operation(STORE, operation(b"name"))
-        await place.close(journal)
-        shutil.copytree(other / "journal-1", place.path / f"journal-{number}")
-    small = JournalSettings(bound_bytes=250 * KIB, segment_bytes=KIB, reserve_bytes=0)
-    for number in (1, 2):
-        journal = await place.open(settings=small)
-        assert [record.ino for record in journal.recovered if isinstance(record, WriteRecord)] == [INO + number]
-        assert journal.unsettled_count == 2
-        journal.settle([record.seq for record in journal.recovered])
-        await place.close(journal)
+async def test_a_mount_that_was_moved_takes_its_journal_along(place: Place) -> None:
+    running, idle, moved = [await place.open(at=at) for at in ("/running", "/idle", "/old")]
+    moved.append_operation(STORE, operation(b"moved"))
+    running.append_operation(STORE, operation(b"running"))
+    await place.close(idle)
+    await place.close(moved)
+    assert await names_recovered(place, "/running") == [], "its predecessor is still ending"
+    assert await names_recovered(place, "/new") == [b"moved"]
 
 
 async def test_a_segment_of_a_later_version_is_set_aside(place: Place) -> None:
@@ -875,39 +811,6 @@ def test_whatever_is_written_again_a_kill_loses_nothing(
 
     asyncio.run(run())
     shutil.rmtree(top)
-
-
-@pytest.mark.parametrize("copied", range(1, 6))
-async def test_a_journal_is_adopted_once_by_who_follows_a_mount_that_died_adopting_it(
-    place: Place, monkeypatch: pytest.MonkeyPatch, copied: int
-) -> None:
-    """The copy that was begun would be sent as half a file, and the whole one later as a conflict."""
-    journal = await place.open()
-    journal.append_operation(STORE, operation(b"own"))
-    await journal.append_write(INO + 1, 0, b"own", 1, store_id=STORE)
-    other = await place.open()
-    other.append_operation(STORE, operation(b"adopted"))
-    other.append_base(BaseRecord(0, INO, STORE, feed_pb2.Content(), 0, 1, 1))
-    await other.append_write(INO, 0, b"one", 2)
-    other.append_truncate(INO, 2, 3)
-    await other.append_write(INO, 2, b"two", 4)
-    await place.close(journal)
-    await place.close(other)
-    append, moments = directory._append, []
-
-    def append_and_copy(target: Journal, record: Record, data: bytes) -> int:
-        seq = append(target, record, data)
-        moments.append(place.copy(f"killed-{len(moments)}"))
-        return seq
-
-    with monkeypatch.context() as patch:
-        patch.setattr(directory, "_append", append_and_copy)
-        whole = await place.open()
-    again = await place.open(path=moments[copied - 1])
-    assert [type(record) for record in again.recovered] == [type(record) for record in whole.recovered]
-    writes = [data_of(again, record) for record in again.recovered if isinstance(record, WriteRecord)]
-    assert (writes, again.unsettled_count) == ([b"own", b"one", b"two"], 7)
-    assert list(directory.unfinished_journals(moments[copied - 1])) == [1]
 
 
 async def test_an_empty_journal_takes_data_after_others_filled_most_of_its_disk(

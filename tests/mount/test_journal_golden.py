@@ -47,7 +47,7 @@ FILL = FillRecord(0, INO, 5, 2, 80)
 async def write_one_of_each(mounts: Path) -> bytes:
     """A journal with a record of each kind, made now; the bytes of its segment."""
     folder = JournalFolder(mounts, SETTINGS, b"boot id", SILENT)
-    journal = await folder.open()
+    journal = await folder.open(Path("/mnt"))
     journal.append_operation(STORE, OPERATION, of_directory=True)
     journal.append_base(BASE)
     small = await journal.append_write(INO, 10, b"small", 77)
@@ -117,7 +117,7 @@ async def test_the_golden_journal_is_taken_up(tmp_path: Path, form: int) -> None
     (tmp_path / "journal-1").mkdir()
     shutil.copy(FOLDER / f"journal-{form}.segment", tmp_path / "journal-1" / "00000001.segment")
     folder = JournalFolder(tmp_path, SETTINGS, b"another boot", SILENT)
-    journal = await folder.open()
+    journal = await folder.open(Path("/mnt"))
     operation, base, write, flush, *since = journal.recovered
     assert isinstance(operation, OperationRecord)
     assert (operation.store_id, operation.operation, operation.of_directory) == (STORE, OPERATION, True)

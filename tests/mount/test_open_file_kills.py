@@ -57,10 +57,6 @@ class Program:
                 await self.take(mount, step)
                 assert mount.pending_content(self.number) in (None, self.model)
             shutil.copytree(journals, left)
-        if self.random.random() < 0.3:  # the next mount has another journal, and adopts this one
-            shutil.rmtree(left / "journal-2", ignore_errors=True)
-            (left / "journal-1").rename(left / "journal-2")
-            (left / "journal-1").mkdir()
 
     async def take(self, mount: Mount, step: str) -> None:
         random, model, number = self.random, self.model, self.number

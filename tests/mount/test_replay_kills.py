@@ -437,18 +437,6 @@ async def test_what_was_answered_does_not_come_back(world: World, theirs: bytes)
     assert_all_applied(world)
 
 
-async def test_nor_by_way_of_another_journal(world: World) -> None:
-    """The dead mount's journal is taken over by one that was there before."""
-    async with mounted(world) as mount:
-        number = await answered_over_two_segments(mount)
-        copy = world.killed()
-    world.write(number, b"")
-    shutil.move(copy / "journal-1", copy / "journal-2")
-    (copy / "journal-1").mkdir()
-    await replayed(world, copy)
-    assert world.listing() == {b"file": b""}
-
-
 @pytest.mark.parametrize("again_in", ["the segment of the first write", "a new segment"])
 async def test_a_mount_does_not_conflict_with_itself(world: World, again_in: str) -> None:
     """A content is answered while more of the file is written; the mount dies before the next record."""

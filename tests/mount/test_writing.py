@@ -1043,7 +1043,7 @@ async def test_a_mount_starts_though_its_journal_names_a_datastore_that_is_not_k
     """The database came from an older copy. The change waits in the journal until its DataStore is back."""
     unknown = b"u" * 32
     journals = JournalFolder(home.folder / "journals-1", SETTINGS, b"boot", SILENT)
-    journal = await journals.open()
+    journal = await journals.open(Path("/mnt"))
     journal.append_operation(unknown, feed_pb2.TreeOperation(unlink=feed_pb2.Unlink(parent=1, name=b"file", inode=2)))
     await journal.close()
     journals.release()

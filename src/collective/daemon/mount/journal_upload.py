@@ -18,7 +18,7 @@ from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import LogObserver
 from collective.daemon.unsent_changes import LISTED_CHANGES, UnsentRecord
 from collective.mount.coordinator_interface import Author
-from collective.mount.journal.directory import JournalFolder
+from collective.mount.journal.directory import JournalFolder, unfinished_journals
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.space import JournalSettings
 from collective.mount.library_interface import Sources
@@ -54,7 +54,7 @@ async def open_writer(
     """The writer of a mount, and its committer, whose `run` is the caller's to keep going. Raises: Full, Unreachable,
     Conflict."""
     folder = _journals(home, JournalSettings(bound_bytes=settings.journal_bytes), observer)
-    journal = await folder.open()
+    journal = await folder.open(settings.mountpoint)
     try:
         writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
         async with _recording_unsent(UnsentRecord(folder.path, str(settings.mountpoint)), writer, clock):
@@ -67,11 +67,17 @@ async def recover_journals(home: Home, clock: Clock) -> None:
     """Send what mounts that are gone had not sent, and return when all of it is the library's; wait while something is
     left that is not taken.
 
-    A mount that starts meanwhile ends this process, and goes on with what is left. Raises: Full, Unreachable (disk).
+    A mount that resumes one of the journals ends this process. Raises: Full, Unreachable (disk).
     """
     observer = open_log(home.path, clock)
+    async with asyncio.TaskGroup() as group:
+        for number in unfinished_journals(home.mounts):
+            group.create_task(_recover_journal(home, number, clock, observer))
+
+
+async def _recover_journal(home: Home, number: int, clock: Clock, observer: Observer) -> None:
     folder = _journals(home, JournalSettings(), observer)
-    journal = await folder.open_left()
+    journal = await folder.open_orphaned(number)
     if journal is None:
         return
     observer.info("heir.began", journal=folder.number, records=journal.unsettled_count)

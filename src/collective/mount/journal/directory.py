@@ -1,12 +1,12 @@
-"""Chooses the journal of a mount: one folder and one lock each; the next mount takes over what an ended one left.
+"""Chooses the journal of a mount: one folder and one lock each.
 
-    <home>/mounts/journal-1/lock, 00000001.segment, …
+    <home>/mounts/journal-1/lock, mountpoint, 00000001.segment, …
 
-A journal belongs to the process that holds its lock (flock), which the kernel releases however that process ends.
+A journal belongs to the process that holds its lock (flock), which the kernel releases however that process ends. A
+mount resumes the journal of its mountpoint, so programs find there what they wrote, also while it cannot be sent.
 
-That is a mount, or the home's *recovery process*: a process that sends what ended mounts left and no other mount has
-taken over. A recovery process gives way to a mount: it writes its process into the lock file and may be ended at any
-moment, since the end of a process loses nothing.
+Journals without a mount are sent by a *recovery process*. It gives way to a mount: it writes its process into the lock
+file and may be ended at any moment, since the end of a process loses nothing.
 """
 
 from __future__ import annotations
@@ -16,23 +16,14 @@ import contextlib
 import fcntl
 import os
 import signal
-from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from collective.core.errors import Conflict, Full
+from collective.core.errors import Conflict
 from collective.core.observe import Observer
 from collective.core.processes import process_start
+from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
-from collective.mount.journal.records import (
-    BaseRecord,
-    FillRecord,
-    FlushRecord,
-    OperationRecord,
-    Record,
-    TruncateRecord,
-    WriteRecord,
-)
 from collective.mount.journal.recovery import recover
 from collective.mount.journal.segments import SUFFIX, disk_failure
 from collective.mount.journal.space import JournalSettings
@@ -41,6 +32,10 @@ LOOKED_AT_SECONDS = 0.02  # a process that looks at a lock has it for some micro
 RECOVERY_SECONDS = 5.0  # how long a recovery process that got the signal to end is waited for
 POLL_SECONDS = 0.005
 PID_BYTES = 64
+PREFIX = "journal-"
+MOUNTPOINT = "mountpoint"
+STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
+MOST_JOURNALS = 256  # mounts of one home at one time
 
 
 def is_locked(folder: Path) -> bool:
@@ -96,16 +91,11 @@ class JournalLock:
     async def _end_recovery(self) -> bool:
         words = os.pread(self._descriptor, PID_BYTES, 0).split()
         if len(words) != 2 or process_start(int(words[0])) != int(words[1]):
-            return False  # a mount's; or a recovery process's that cannot be seen from here (another container)
+            # a mount has it, or a recovery process that is in another container or has just ended
+            return self.try_take()
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(words[0]), signal.SIGTERM)
         return await self._taken_within(RECOVERY_SECONDS)
-
-
-PREFIX = "journal-"
-STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
-
-MOST_JOURNALS = 256  # mounts of one home at one time
 
 
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
@@ -124,16 +114,25 @@ def journal_path(folder: Path, number: int) -> Path:
 
 def journals_bytes(folder: Path) -> int:
     """What the journals of a home take of their disk."""
-    taken = 0
-    for path in folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}"):
-        with contextlib.suppress(FileNotFoundError):
-            taken += path.stat().st_blocks * STAT_BLOCK_BYTES
-    return taken
+    return sum(one.st_blocks for one in _stat_all(folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}"))) * STAT_BLOCK_BYTES
 
 
 def newest_record(journal: Path) -> int:
     """When the journal at a path was last appended to, in nanoseconds since 1970; 0 when it holds nothing."""
-    return max((path.stat().st_mtime_ns for path in journal.glob("*" + SUFFIX)), default=0)
+    return max((one.st_mtime_ns for one in _stat_all(journal.glob("*" + SUFFIX))), default=0)
+
+
+def _stat_all(segments: Iterable[Path]) -> Iterator[os.stat_result]:
+    for path in segments:
+        with contextlib.suppress(FileNotFoundError):  # its process has just deleted it
+            yield path.stat()
+
+
+def _mountpoint_of(journal: Path) -> Path | None:
+    try:
+        return Path(os.fsdecode((journal / MOUNTPOINT).read_bytes()))
+    except OSError:
+        return None
 
 
 def _number(path: Path) -> int:
@@ -157,153 +156,45 @@ class JournalFolder:
         """Of the journal that is ours."""
         return journal_path(self._folder, self.number)
 
-    async def open(self) -> Journal:
-        """Open a journal of one's own, with everything in `recovered` that ended mounts had not sent. What `_adopt`
-        cannot take stays where it is until the next start.
+    async def open(self, mountpoint: Path) -> Journal:
+        """The journal for a mount, with what its last process had not sent in `recovered`.
 
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
-        found = sorted(map(_number, self._folder.glob(PREFIX + "[0-9]*")))
-        fresh = range(max(found, default=0) + 1, MOST_JOURNALS + 1)
-        locked = await self._take(found, for_recovery=False) or await self._take(fresh, for_recovery=False, most=1)
-        if not locked:
-            raise Conflict(f"{MOST_JOURNALS} mounts of this home are running", "unmount one")
-        return await self._join(locked)
+        for number in self._candidates(mountpoint):
+            if await self._take(number, for_recovery=False):
+                if _mountpoint_of(self.path) != mountpoint:
+                    with contextlib.suppress(OSError):  # on a full disk files can still be read
+                        replace_file(self.path / MOUNTPOINT, bytes(mountpoint))
+                return self._open()
+        raise Conflict(f"{MOST_JOURNALS} mounts of this home are running", "unmount one")
 
-    async def open_left(self) -> Journal | None:
-        """As `open`, for a recovery process: only what ended mounts had not sent; None when nothing is left."""
-        unfinished = [number for number, taken in unfinished_journals(self._folder).items() if not taken]
-        locked = await self._take(sorted(unfinished), for_recovery=True)
-        return await self._join(locked) if locked else None
+    async def open_orphaned(self, number: int) -> Journal | None:
+        """As `open`, for a recovery process; None when another process has that journal."""
+        return self._open() if await self._take(number, for_recovery=True) else None
 
     def release(self) -> None:
         """Others may have it; the journal is closed already."""
         assert self._lock is not None, "a journal was opened"
         self._lock.release()
 
-    async def _take(
-        self, numbers: Iterable[int], *, for_recovery: bool, most: int = MOST_JOURNALS
-    ) -> list[tuple[int, JournalLock]]:
-        """Those of the journals that are free, locked, `most` of them. Raises: Full, Unreachable."""
-        locked: list[tuple[int, JournalLock]] = []
-        for number in numbers:
-            if len(locked) == most:
-                break
-            lock = JournalLock(journal_path(self._folder, number))
-            if await lock.take(for_recovery=for_recovery):
-                locked.append((number, lock))
-            else:
-                lock.release()
-        return locked
+    def _candidates(self, mountpoint: Path) -> list[int]:
+        """The journals that a mount may take, in the order of preference. At a new mountpoint it may take any: the user
+        has probably moved the mount."""
+        found = sorted(self._folder.glob(PREFIX + "[0-9]*"), key=newest_record, reverse=True)
+        unused = range(max(map(_number, found), default=0) + 1, MOST_JOURNALS + 1)
+        own = [path for path in found if _mountpoint_of(path) == mountpoint]
+        return [*map(_number, own or found), *unused]
 
-    async def _join(self, locked: Sequence[tuple[int, JournalLock]]) -> Journal:
-        (self.number, self._lock), *others = locked
-        journal = self._open(self.number)
-        for number, lock in others:
-            await self._adopt(journal, number)
+    async def _take(self, number: int, *, for_recovery: bool) -> bool:
+        """Try to lock a journal; whether it is ours now. Raises: Full, Unreachable."""
+        lock = JournalLock(journal_path(self._folder, number))
+        if not await lock.take(for_recovery=for_recovery):
             lock.release()
-        return journal
+            return False
+        self.number, self._lock = number, lock
+        return True
 
-    def _open(self, number: int) -> Journal:
-        folder = journal_path(self._folder, number)
-        return Journal(
-            folder, self._settings, recover(folder, self._boot_id, self._observer), self._boot_id, self._observer
-        )
-
-    async def _adopt(self, journal: Journal, number: int) -> None:
-        """Take over what another journal holds. It stays as it is when both have changes of one file, or there is no
-        room for it."""
-        other = self._open(number)
-        try:
-            _drop_copies(other, journal)
-            _copy(other, journal)
-        except (Conflict, Full) as error:
-            self._observer.warning("journal.left", journal=number, reason=error.message)
-        else:
-            await journal.sync()
-            other.settle([record.seq for record in other.recovered])
-        await other.close()
-
-
-def _drop_copies(source: Journal, target: Journal) -> None:
-    """Settle what a process that died while adopting `source` had copied of it. Raises: Conflict when `target` has
-    other changes of the same files, and stays as it is."""
-    files = {record.ino for record in source.recovered if not isinstance(record, OperationRecord)}
-    changes = {_change(record) for record in source.recovered}
-    copies: set[int] = set()
-    for record in target.recovered:
-        if _change(record) in changes:
-            copies.add(record.seq)
-        elif not isinstance(record, OperationRecord) and record.ino in files:
-            raise Conflict("another journal has changes of the same file")
-    target.settle(copies)
-    target.recovered = tuple(record for record in target.recovered if record.seq not in copies)
-
-
-def _change(record: Record) -> tuple[object, ...]:
-    """What tells a record from others, in whichever journal it stands: an operation's id, or a time in nanoseconds."""
-    match record:
-        case OperationRecord():
-            return "operation", record.operation.id.random
-        case WriteRecord():
-            return "write", record.ino, record.time_ns, record.offset, record.size_bytes
-        case TruncateRecord():
-            return "truncate", record.ino, record.time_ns, record.size_bytes
-        case BaseRecord():
-            return "base", record._replace(upto=0).encode()
-        case FlushRecord():
-            return "flush", record.change.operation.id.random
-        case FillRecord():
-            return "fill", record.ino, record.mtime_ns
-
-
-def _copy(source: Journal, target: Journal) -> None:
-    """All that was recovered of one journal, or nothing. Raises: Full, Unreachable."""
-    olds: list[int] = []
-    creates = {record.seq for record in source.recovered if isinstance(record, OperationRecord)}
-    news: list[int] = []
-    copies: list[Record] = []
-
-    def mapped(seq: int) -> int:
-        """The seq here of the last record there up to `seq`; 0 before the first."""
-        index = bisect_right(olds, seq)
-        return news[index - 1] if index else 0
-
-    for record in source.recovered:
-        data = source.read(record.seq, 0, record.size_bytes) if isinstance(record, WriteRecord) else b""
-        taken = record
-        if isinstance(taken, BaseRecord):
-            taken = taken._replace(upto=mapped(taken.upto))
-        elif isinstance(taken, FlushRecord):
-            upto, place = mapped(taken.upto), mapped(taken.place)
-            # a create that is settled there is not here: nothing to merge with
-            create = mapped(taken.create_seq) if taken.create_seq in creates else 0
-            taken = taken._replace(upto=upto, place=place, create_seq=create)
-        elif isinstance(taken, FillRecord):
-            if taken.create_seq not in creates:
-                continue  # it was answered with its create
-            taken = taken._replace(upto=mapped(taken.upto), create_seq=mapped(taken.create_seq))
-        try:
-            news.append(_append(target, taken, data))
-        except Full:
-            target.settle(news)
-            raise
-        olds.append(record.seq)
-        copies.append(taken._replace(seq=news[-1]))
-    target.recovered += tuple(copies)
-
-
-def _append(target: Journal, record: Record, data: bytes) -> int:
-    """A record of another journal, with the data of a write; its seq here. Raises: Full, Unreachable."""
-    match record:
-        case OperationRecord():
-            return target.append_operation(record.store_id, record.operation, of_directory=record.of_directory)
-        case WriteRecord():
-            view = memoryview(data)
-            return target.append_inline(record.ino, record.offset, view, record.time_ns, 0, record.store_id)
-        case TruncateRecord():
-            return target.append_truncate(record.ino, record.size_bytes, record.time_ns)
-        case BaseRecord():
-            return target.append_base(record)
-        case FlushRecord() | FillRecord():
-            return target.hold_flush(record)
+    def _open(self) -> Journal:
+        found = recover(self.path, self._boot_id, self._observer)
+        return Journal(self.path, self._settings, found, self._boot_id, self._observer)

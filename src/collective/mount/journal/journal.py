@@ -141,13 +141,9 @@ class Journal:
         assert not store_id or len(view) < THREAD_BYTES
         await self.room(len(view))
         if len(view) < THREAD_BYTES:
-            return self.append_inline(ino, offset, view, time_ns, records.UNOWNED if unowned() else 0, store_id)
+            kind, head = records.pack_write(ino, offset, time_ns, store_id)
+            return self._append(kind, records.UNOWNED if unowned() else 0, head, view, data_bytes=len(view))
         return await self._append_blob(WriteRecord(0, ino, offset, len(view), time_ns), unowned, view)
-
-    def append_inline(self, ino: int, offset: int, view: memoryview, time_ns: int, flags: int, store_id: bytes) -> int:
-        """As `append_write`, at once, whether there is room or not."""
-        kind, head = records.pack_write(ino, offset, time_ns, store_id)
-        return self._append(kind, flags, head, view, data_bytes=len(view))
 
     def append_truncate(self, ino: int, size_bytes: int, time_ns: int, *, unowned: bool = False) -> int:
         """A file's new size; its seq. Raises: Full, Unreachable."""
