@@ -147,7 +147,7 @@ CASES: dict[str, Callable[[Outages], Iterator[None]]] = {
 def use_of(home: Home) -> tuple[float, int, int]:
     """Processor seconds and logged bytes so far, of ended children too; the largest peak of memory."""
     assert home.coordinator is not None
-    mounts = [int(record.stem) for record in home.path.glob("mounts/*.json")]
+    mounts = [int(record.stem.partition("-")[0]) for record in home.path.glob("mounts/*.json")]
     logged = sum(log.stat().st_size for log in home.path.glob("*.log*"))
     processes = tree([home.coordinator.pid, *mounts])
     return cpu_seconds(processes), logged, max(map(peak_bytes, processes))

@@ -11,11 +11,13 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from support.file_calls import Side, compare_calls
 from support.homes import Federation, Home, wait_for
+from support.networks import require_namespaces
 from support.processes import processes_of
 
 from collective.core.layout import CHUNK_SIZE_BYTES
@@ -525,7 +527,8 @@ def test_each_mount_shows_its_own_unsent_files_after_a_crash(alice: Home, tmp_pa
             os.kill(mount_pid(alice, tmp_path / name), signal.SIGKILL)
             os.system(f"umount -l {tmp_path / name}")
         wait_for(lambda: '"event": "heir.began"' in (alice.path / "mount.log").read_text(), "the recovery process")
-        for name in ("two", "one"):
+        assert "is not empty" in alice.run("mount", tmp_path).err, "a mount that fails takes no journal away"
+        for name in ("one", "four"):
             alice.ok("mount", tmp_path / name)
             assert (tops[name] / name / "file").read_bytes() == contents[name]
     finally:
@@ -533,3 +536,36 @@ def test_each_mount_shows_its_own_unsent_files_after_a_crash(alice: Home, tmp_pa
     wait_for(
         lambda: {file.parent.name: file.read_bytes() for file in tops["one"].glob("*/file")} == contents, "all files"
     )
+
+
+@pytest.mark.long
+@pytest.mark.timeout(110)
+def test_a_mount_outside_the_container_of_its_coordinator(federation: Federation, tmp_path: Path) -> None:
+    """As the manual advises. A pid of the one means nothing to the other."""
+    require_namespaces()
+    outside = federation.found("alice")
+    outside.ok("datastore", "create", "/media", "--replicas", "1")
+    without_mounts = 'umount -l -c -a -t fuse.collective,fuse.mergerfs; exec "$@"'  # its copies would keep them alive
+    container = ["unshare", "--pid", "--fork", "--mount-proc", "--propagation=private"]
+    inside = replace(outside, prefix=[*container, "sh", "-c", without_mounts, "sh"])
+    inside.start()
+    outside.coordinator = inside.coordinator
+    top, content = mounted(outside, tmp_path / "one"), os.urandom(100_000)
+    assert [row["directory"] for row in inside.status()["mounts"]] == [str(top.parent)]
+    node = only_child(only_child(inside.coordinator.pid))
+    os.kill(node, signal.SIGSTOP)
+    try:
+        (top / "file").write_bytes(content)
+        os.kill(mount_pid(outside, top.parent), signal.SIGKILL)
+        wait_for(lambda: '"event": "heir.began"' in (inside.path / "mount.log").read_text(), "the recovery process")
+        outside.ok("mount", top.parent)
+        assert (top / "file").read_bytes() == content
+    finally:
+        os.kill(node, signal.SIGCONT)
+    outside.ok("umount", top.parent)
+    assert inside.status()["mounts"] == []
+    assert os.listdir(inside.path / "mounts") == ["journal-1"]
+
+
+def only_child(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())

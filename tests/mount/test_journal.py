@@ -22,7 +22,7 @@ from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.observe import SILENT
 from collective.core.sizes import GIB, KIB, MIB
 from collective.mount.journal import journal as journal_module
-from collective.mount.journal.directory import JournalFolder
+from collective.mount.journal.directory import JournalFolder, JournalLock, note_mountpoint
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.live_records import read_standing
 from collective.mount.journal.records import (
@@ -63,6 +63,7 @@ class Place:
     ) -> Journal:
         folder = JournalFolder(path or self.path, settings, boot, SILENT)
         journal = await folder.open(Path(at))
+        note_mountpoint(journal.folder, Path(at))
         self._open.append((journal, folder))
         return journal
 
@@ -629,6 +630,18 @@ async def test_each_mount_resumes_the_journal_of_its_mountpoint(place: Place, or
         assert await names_recovered(place, at) == ([] if at == "/idle" else [os.fsencode(at)])
 
 
+async def test_a_mount_waits_for_a_recovery_process_that_is_ending(place: Place) -> None:
+    """Such a process keeps its locks until its last thread is gone."""
+    journal = await place.open()
+    journal.append_operation(STORE, operation(b"own"))
+    await place.close(journal)
+    dying = JournalLock(journal.folder)
+    assert dying.try_take()
+    (journal.folder / "lock").write_bytes(bytes(1))
+    asyncio.get_running_loop().call_later(0.1, dying.release)
+    assert await names_recovered(place, "/mnt") == [b"own"]
+
+
 async def test_a_mount_that_was_moved_takes_its_journal_along(place: Place) -> None:
     running, idle, moved = [await place.open(at=at) for at in ("/running", "/idle", "/old")]
     moved.append_operation(STORE, operation(b"moved"))
@@ -637,6 +650,15 @@ async def test_a_mount_that_was_moved_takes_its_journal_along(place: Place) -> N
     await place.close(moved)
     assert await names_recovered(place, "/running") == [], "its predecessor is still ending"
     assert await names_recovered(place, "/new") == [b"moved"]
+
+
+async def test_a_kill_while_a_segment_is_created_is_no_damage(place: Place) -> None:
+    journal = await place.open()
+    journal.append_operation(STORE, operation(b"x"))
+    await place.close(journal)
+    (journal.folder / "00000002.segment").touch()
+    assert await names_recovered(place, "/mnt") == [b"x"]
+    assert not list(journal.folder.glob("*.damaged"))
 
 
 async def test_a_segment_of_a_later_version_is_set_aside(place: Place) -> None:

@@ -31,7 +31,8 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
             return await control.call(request, control_pb2.StatusReply), control.running
 
     reply, is_running = run(ask())
-    document = {**json.loads(reply.json), "running": is_running, "left": home.has_left(), "mounts": home.read_mounts()}
+    mounts = home.read_mounts(in_any_container=True)
+    document = {**json.loads(reply.json), "running": is_running, "left": home.has_left(), "mounts": mounts}
     if not is_running:  # then no node does either, and nothing is checked
         findings = [Finding.read(one) for one in document["findings"] if one["kind"] not in (CHECKING, "node-down")]
         if not document["left"]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
+from collective.core.file_locks import is_locked
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
@@ -260,12 +261,13 @@ class HomeFolder:
                 return 0
             return int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
-    def read_mounts(self) -> list[dict[str, object]]:
+    def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, object]]:
         """What the home's mount processes say of themselves. Records of those that are gone are removed, unless the
-        kernel still has their mount."""
-        rows, ended = self._mount_records()
+        kernel still has their mount. `in_any_container`: also those whose pids and paths mean nothing here."""
+        rows, ended = self._mount_records(in_any_container=in_any_container)
         for record, directory in ended.items():
             if not _is_mounted(directory) or any(row["directory"] == directory for row in rows):
+                record.with_suffix(".lock").unlink(missing_ok=True)
                 record.unlink(missing_ok=True)
         return rows
 
@@ -278,7 +280,7 @@ class HomeFolder:
         unserved |= {directory: 0 for directory in ended.values() if directory not in there}
         return {directory: pid for directory, pid in sorted(unserved.items()) if _is_mounted(directory)}
 
-    def _mount_records(self) -> tuple[list[dict[str, object]], dict[Path, str]]:
+    def _mount_records(self, *, in_any_container: bool = False) -> tuple[list[dict[str, object]], dict[Path, str]]:
         """(of those that run, folders of the others by their records)."""
         rows, ended = [], {}
         for record in sorted(self.mounts.glob("*.json")):
@@ -291,8 +293,10 @@ class HomeFolder:
                     if is_suspended(row["pid"]):  # then programs wait there, and it cannot say so itself
                         row["trouble"] = f"its process is suspended; {continue_line(row['pid'])} continues it"
                     rows.append(row)
-                else:
+                elif not is_locked(record.with_suffix(".lock")):
                     ended[record] = str(row["directory"])
+                elif in_any_container:
+                    rows.append(row)
         return rows, ended
 
     def has_left(self) -> bool:

@@ -9,7 +9,6 @@ ends with the command, so none can hit a later change.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import time
@@ -19,6 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from collective.core.errors import Unreachable
+from collective.core.file_locks import is_locked, locked_file
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
@@ -80,7 +80,9 @@ class UnsentRecord:
     def discard_requests(self) -> dict[int, Path]:
         """Those that commands are making, by the change's number. Removing one says that the change is discarded."""
         requests = {number: _request(self._path.parent, number) for number in discardable(self._recorded)}
-        return {number: request for number, request in requests.items() if _is_locked(request)}
+        with suppress(OSError):
+            return {number: request for number, request in requests.items() if is_locked(request)}
+        return {}
 
     def write(self) -> None:
         """A disk that does not take it leaves what was written before. While nothing changes, nothing is written."""
@@ -129,8 +131,7 @@ def discard_unsent(mounts: Path, numbers: Sequence[int]) -> int:
     deadline = time.monotonic() + DISCARD_SECONDS
     with ExitStack() as stack:
         for request in sorted(requests):
-            fcntl.flock(stack.enter_context(request.open("w")), fcntl.LOCK_EX)
-            stack.callback(request.unlink, missing_ok=True)
+            stack.enter_context(locked_file(request))
         while left := [number for request, number in requests.items() if request.exists()]:
             if time.monotonic() >= deadline:
                 raise Unreachable(
@@ -145,15 +146,6 @@ def _request(journal: Path, number: int) -> Path:
     return journal / f"discard-{number}"
 
 
-def _is_locked(request: Path) -> bool:
-    try:
-        with request.open() as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
-
-
 def _is_older(journal: Path) -> bool:
     """Whether the journal went on after its file was written."""
     try:
@@ -166,9 +158,8 @@ def _read(path: Path) -> UnsentJournal | None:
     """What a file says, None when there is none that can be read. Its mount may be gone."""
     try:
         document = json.loads(path.read_text())
-        runs = process_start(document.pop("pid")) == document.pop("started")
+        del document["pid"], document["started"]  # for older programs
         listed = [Described(**row) for row in document.pop("listed")]
-        counted = UnsentJournal(**document, listed=listed)
+        return UnsentJournal(**document, listed=listed)
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    return replace(counted, mounted=counted.mounted and runs)

@@ -244,7 +244,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
     async def access() -> Mapping[str, object]:
         sent = parts.storage.copies.sent.copy()
         document = await asyncio.to_thread(access_document, context.catalog, context.clock.wall(), sent)
-        return {**document, "mounts": context.home.read_mounts()}
+        return {**document, "mounts": context.home.read_mounts(in_any_container=True)}
 
     return Sources(
         # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape

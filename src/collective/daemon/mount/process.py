@@ -20,6 +20,7 @@ from pathlib import Path
 from collective.catalog import Reader, VersionReference, is_returning, is_upgraded
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.file_locks import locked_file
 from collective.core.full_seconds import Pauses
 from collective.core.observe import Observer
 from collective.core.processes import process_start
@@ -37,6 +38,7 @@ from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
 from collective.mount import MountSettings, check_cache_folder, mark_unmounted
+from collective.mount.journal.directory import note_mountpoint
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, Sources, Space
 from collective.mount.merged.nearest import NearestVersion
@@ -92,7 +94,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
 
     home.check()
     home.mounts.mkdir(mode=0o700, exist_ok=True)
-    record = home.mounts / f"{os.getpid()}.json"
+    record = home.mounts / f"{os.getpid()}-{process_start(os.getpid())}.json"  # containers use the same pids
     try:
         if not is_awaited:
             await _wait_for_upgrade(home, observer)
@@ -151,7 +153,10 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         notify_service_manager("READY=1", f"ready: the library is at {settings.mountpoint}")
 
     def on_ready() -> None:
+        if writer is not None:
+            note_mountpoint(writer.journal.folder, settings.mountpoint)
         with suppress(OSError):  # a full disk: it is written later
+            stack.enter_context(locked_file(record.with_suffix(".lock")))
             _write_record(record, _figures(parts))
         keep_up(partial(_write_statistics, parts, record))
         background.append(group.create_task(report_ready()))

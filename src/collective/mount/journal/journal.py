@@ -61,7 +61,7 @@ class Journal:
         self, folder: Path, settings: JournalSettings, found: Recovery, boot_id: bytes, observer: Observer
     ) -> None:
         """Use `JournalFolder.open`. Raises: Unreachable."""
-        self._folder = folder
+        self.folder = folder
         self._settings = settings
         self._observer = observer
         self._segments: dict[int, Segment] = {segment.number: segment for segment in found.segments}
@@ -401,7 +401,7 @@ class Journal:
             self._freed.set()
 
     def _new_segment(self, number: int, *first: Buffer) -> Segment:
-        segment = Segment.create(self._folder, number, *first)
+        segment = Segment.create(self.folder, number, *first)
         self._segments[number] = segment
         self._sync.new_files = True
         self.space.grown(segment.end)

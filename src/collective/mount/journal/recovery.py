@@ -148,5 +148,8 @@ def _cut_at_torn_blob(segments: list[Segment], scan: _Scan, observer: Observer) 
 
 def _set_aside(paths: Sequence[tuple[int, Path]], reason: str, observer: Observer) -> None:
     for _, path in paths:
+        if not path.stat().st_size:  # its process died while it created it
+            path.unlink()
+            continue
         path.rename(path.with_suffix(".damaged"))
         observer.error("journal.set_aside", segment=str(path), reason=reason)

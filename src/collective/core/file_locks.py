@@ -1,0 +1,31 @@
+"""Locks that show that a process runs. Unlike a pid, they mean the same in every container. Source: flock(2)."""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+
+def is_locked(path: Path) -> bool:
+    """Whether it is locked exclusively. Several processes may ask at the same time. Raises: OSError."""
+    try:
+        with path.open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except FileNotFoundError:
+        return False
+    return False
+
+
+@contextmanager
+def locked_file(path: Path) -> Iterator[None]:
+    """Create and lock a file, and remove it afterwards. Raises: OSError."""
+    with path.open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            path.unlink(missing_ok=True)
