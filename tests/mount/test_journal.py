@@ -636,7 +636,7 @@ async def test_a_mount_waits_for_a_recovery_process_that_is_ending(place: Place)
     journal.append_operation(STORE, operation(b"own"))
     await place.close(journal)
     dying = JournalLock(journal.folder)
-    assert dying.try_take()
+    assert await dying.take(0, for_recovery=False)
     (journal.folder / "lock").write_bytes(bytes(1))
     asyncio.get_running_loop().call_later(0.1, dying.release)
     assert await names_recovered(place, "/mnt") == [b"own"]

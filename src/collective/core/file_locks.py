@@ -8,6 +8,15 @@ from contextlib import contextmanager
 from pathlib import Path
 
 
+def try_lock(descriptor: int) -> bool:
+    """Lock an open file exclusively, without waiting; whether that succeeded."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 def is_locked(path: Path) -> bool:
     """Whether it is locked exclusively. Several processes may ask at the same time. Raises: OSError."""
     try:

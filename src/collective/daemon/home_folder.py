@@ -4,7 +4,6 @@ inside."""
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import shlex
@@ -19,7 +18,7 @@ from pathlib import Path
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
-from collective.core.file_locks import is_locked
+from collective.core.file_locks import is_locked, try_lock
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
@@ -78,14 +77,6 @@ def default_home(environment: Mapping[str, str] = os.environ) -> Path:
         return Path("/var/lib/collective")
     data_home = environment.get("XDG_DATA_HOME") or str(Path.home() / ".local" / "share")
     return Path(data_home) / "collective"
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 @dataclass(frozen=True)
@@ -229,7 +220,7 @@ class HomeFolder:
             raise disk_error(error, f"the home {self.path} cannot be locked") from error
         try:
             deadline = time.monotonic() + wait_seconds
-            while not _try_lock(descriptor):
+            while not try_lock(descriptor):
                 if time.monotonic() > deadline:
                     if self.listening_process():
                         raise Conflict(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import signal
 import threading
@@ -21,7 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from collective.core.errors import Conflict
-from collective.core.file_locks import is_locked
+from collective.core.file_locks import is_locked, try_lock
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
@@ -33,9 +32,9 @@ LOOKED_AT_SECONDS = 0.02  # a process that looks at a lock has it for some micro
 OWN_SECONDS = 1.0  # … but longer on a busy machine, and a mount must not pass over its own journal for that
 RECOVERY_SECONDS = 5.0  # how long a recovery process that was asked to end is waited for
 POLL_SECONDS = 0.005
-GIVE_WAY_SECONDS = 0.1
+GIVE_WAY_SECONDS = 0.1  # how often a recovery process checks whether a mount asks for its journal
 PREFIX = "journal-"
-MOUNTPOINT = "mountpoint"
+LOCK, MOUNTPOINT = "lock", "mountpoint"  # files beside the segments
 STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
 MOST_JOURNALS = 256  # mounts of one home at one time
 
@@ -47,26 +46,18 @@ class JournalLock:
         self._released = threading.Event()
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise disk_failure(error, f"the journal at {folder} cannot be opened") from error
-
-    def try_take(self) -> bool:
-        """Whether it is ours now."""
-        try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
 
     async def take(self, wait_seconds: float, *, for_recovery: bool) -> bool:
         """Try to lock the journal; whether it is ours now. A mount ends any recovery process that has it, and waits
         longer for that: the coordinator may start the next one meanwhile."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        while not self.try_take():
+        while not try_lock(self._descriptor):
             if not for_recovery and os.fstat(self._descriptor).st_size:
-                os.ftruncate(self._descriptor, 0)
+                os.ftruncate(self._descriptor, 0)  # asks the recovery process to end
                 wait_seconds = RECOVERY_SECONDS
             if loop.time() >= began + wait_seconds:
                 return False
@@ -93,7 +84,7 @@ def unfinished_journals(folder: Path) -> Mapping[int, bool]:
     """The journals that may hold something unsent, by number: whether a process has each. Raises: Unreachable."""
     try:
         unfinished = {path.parent for path in folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}")}
-        return {_number(path): is_locked(path / "lock") for path in unfinished}
+        return {_number(path): is_locked(path / LOCK) for path in unfinished}
     except OSError as error:
         raise disk_failure(error, f"the journals in {folder} cannot be listed") from error
 

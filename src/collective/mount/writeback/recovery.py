@@ -106,8 +106,8 @@ def _replaced_unsent(
 
 def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:
     """The fill records as the flush records they stand for. One that no create, or no content, belongs to comes from
-    a damaged disk; it is settled, and the file's changes go the usual way. Of several for one
-    create the newest counts."""
+    a damaged disk; it is settled, and the file's changes go the usual way. Of several for one create the newest
+    counts."""
     for record in reversed(journal.recovered):
         if not isinstance(record, FillRecord):
             continue
