@@ -512,3 +512,33 @@ async def test_a_failing_lookup_holds_up_no_other_chunk(home: Home, monkeypatch:
     await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
     assert [*filter(home.first.store.has, [bad, *others])] == [bad]
     assert obstacle(home).startswith("InternalError")
+
+
+async def test_a_chunk_that_is_sent_during_its_deletion_is_kept(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node reports it as absent, so a writer sends it, and relies on the answer."""
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), b"film"), b"film")
+    store, node = home.first.store, home.nodes.all()[0]
+    await store.put(chunk.id, chunk.encrypted)
+    stalled, goes_on, put_many = threading.Event(), threading.Event(), store.put_many
+    monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
+    monkeypatch.setattr(store, "put_many", lambda chunks: goes_on.set() or put_many(chunks))
+    deleting = asyncio.create_task(home.nodes.delete_chunks(node, [chunk.id]))
+    await asyncio.to_thread(stalled.wait, 10)
+    ticket, _ = home.first.office.upload(OWN, b"", 1000)
+    await home.nodes.store_chunk(node, ticket, chunk.id, chunk.encrypted)
+    goes_on.set()
+    await deleting
+    store.check(chunk.id)
+
+
+async def test_a_chunk_on_its_way_to_the_quarantine_does_not_count(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    (id_,) = await fill(home.first, 1)
+    chunk, node = (id_, home.first.store.size_of(id_)), home.nodes.all()[0]
+    stalled, goes_on = threading.Event(), threading.Event()
+    monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
+    moving = asyncio.create_task(asyncio.to_thread(home.first.store.quarantine, id_, "a test"))
+    await asyncio.to_thread(stalled.wait, 10)
+    present = await home.nodes.present_on(node, b"", [chunk])
+    goes_on.set()
+    await moving
+    assert not present

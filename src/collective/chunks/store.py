@@ -218,6 +218,14 @@ class ChunkStore:
             size = self._index.size_of(id_)
         return size is not None and size_bytes in (None, size)
 
+    def keeps(self, id_: bytes, size_bytes: int | None = None) -> bool:
+        """As `has`, for a caller who will rely on it: a chunk that is being deleted or set aside does not count."""
+        with self._lock:
+            for ids in self._leaving.values():
+                if id_ in ids:
+                    return False
+            return self.has(id_, size_bytes)
+
     def size_of(self, id_: bytes) -> int:
         """Its encrypted size. Raises: NotFound."""
         with self._lock:
@@ -401,7 +409,7 @@ class ChunkStore:
                 self._gone.remove(id_)
 
     @contextlib.contextmanager
-    def _removing(self, ids: Iterable[bytes]) -> Iterator[None]:
+    def removing(self, ids: Iterable[bytes]) -> Iterator[None]:
         """A put of these chunks waits for the end of the block: it must not count on a file that is about to go."""
         removed: Future[None] = Future()
         removed.set_running_or_notify_cancel()
@@ -419,7 +427,7 @@ class ChunkStore:
 
         Raises: Full, Misconfigured (the disk does not let it be moved: it stays where it is).
         """
-        with self._removing([id_]), self._moving:
+        with self.removing([id_]), self._moving:
             if not self.has(id_):
                 return
             try:
@@ -432,7 +440,7 @@ class ChunkStore:
 
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
-        with self._removing(ids := list(ids)):
+        with self.removing(ids := list(ids)):
             self._backend.ensure_ours()
             return sum(map(self._delete, ids))
 

@@ -92,7 +92,6 @@ class NodeService:
     def __post_init__(self) -> None:
         self._instance_id = os.urandom(8)
         self._heads_gate = asyncio.Lock()
-        self._deleting: list[set[bytes]] = []  # the chunks of each deletion under way
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
         self._status_thread = ThreadPoolExecutor(1, "status")  # reads may occupy all others
@@ -223,7 +222,7 @@ class NodeService:
         coming = [
             (id_, encrypted)
             for id_, encrypted in chunks
-            if (scope.everything and member not in self._senders.get(id_, ())) or not self.store.has(id_)
+            if (scope.everything and member not in self._senders.get(id_, ())) or not self.store.keeps(id_)
         ]
         if not coming:
             return [True] * len(chunks)
@@ -281,9 +280,7 @@ class NodeService:
             raise Refused("there are not as many sizes as chunks")
         if request.check:
             await self._check(caller, request.chunk_ids)
-        present = [self.store.has(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
-        for going in self._deleting:  # its caller may have stopped waiting, or was restarted
-            present = [there and id_ not in going for there, id_ in zip(present, request.chunk_ids, strict=True)]
+        present = [self.store.keeps(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
         senders = [self._senders.get(id_, ()) for id_ in request.chunk_ids]
         if only_sent:
             present = [there and member in sent for there, sent in zip(present, senders, strict=True)]
@@ -391,11 +388,8 @@ class NodeService:
         return lane_pb2.ChunksReply().SerializeToString(), (found,)
 
     async def delete(self, caller: DataCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
-        self._deleting.append(going := set(request.chunk_ids))
-        try:
+        with self.store.removing(request.chunk_ids):  # already while it waits for a thread: its caller may give up
             freed = await finish_in_thread(lambda: self.store.delete(request.chunk_ids))
-        finally:
-            self._deleting.remove(going)
         self.observer.info("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
         return lane_pb2.DeleteReply(freed_bytes=freed)
 
