@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from collective.chunks import ChunkStore, chunk_id, hash_segments
+from collective.chunks.disk import Disk
 from collective.chunks.index import ChunkIndex
-from collective.core.errors import Corrupt
+from collective.core.errors import Corrupt, NotFound
 
 
 def test_what_is_deleted_is_gone_and_can_come_again(tmp_path: Path) -> None:
@@ -103,3 +104,13 @@ async def test_a_chunk_that_is_put_during_its_deletion_is_kept(
     await asyncio.to_thread(store.delete, [first, second])
     await asyncio.wrap_future(puts[0])
     store.check(second)
+
+
+async def test_a_chunk_that_is_deleted_under_a_read_is_absent_and_not_broken(
+    store: ChunkStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may have moved to another node of the home, which a reader asks only after NotFound."""
+    id_, reading = await put_random(store), Disk.reading
+    monkeypatch.setattr(Disk, "reading", lambda *chunk: store.delete([id_]) and reading(*chunk))
+    with pytest.raises(NotFound):
+        store.read_hashes(id_)

@@ -343,6 +343,9 @@ class ChunkStore:
                     raise Corrupt(f"a stored chunk is broken and was set aside: {error}") from error
         except FileNotFoundError as error:
             self.quarantine(id_, FILE_GONE)
+            with self._lock:
+                if self._missing.size_of(id_) is None:  # it was deleted meanwhile, perhaps after a move to another node
+                    raise NotFound("no such chunk here") from error
             raise Corrupt("a stored chunk's file is gone") from error
         except OSError as error:
             refusal = disk_error(error, "a stored chunk cannot be read")
