@@ -136,8 +136,7 @@ def test_both_descriptors_are_closed(path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     file = OpenFile(path, SIZE_BYTES)
     file.read(memory_for(DIRECT_BYTES), 0, DIRECT_BYTES)
-    file.dropped = True
-    file.close_if_unused()
+    file.close()
     assert len(os.listdir("/proc/self/fd")) == before
 
 

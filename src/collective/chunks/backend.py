@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from collective.chunks.chunk_file import OpenFile
 from collective.chunks.heads import FeedHeads
 from collective.core.errors import CollectiveError, Misconfigured
 
@@ -41,16 +42,12 @@ class ReadOnlyDisk(Misconfigured):
 class StoredChunk(Protocol):
     """A chunk while it is read, as `OpenFile` documents it. A BrokenFileError sets the chunk aside."""
 
-    hashes: bytes
+    size_bytes: int
     dropped: bool
 
     def hash_list(self, id_: bytes) -> bytes: ...
 
-    def cached_hash_list(self, id_: bytes) -> bytes: ...
-
     def read(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview: ...
-
-    def read_cached(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None: ...
 
     def prefetch_hash_list(self) -> None: ...
 
@@ -89,13 +86,8 @@ class Backend(Protocol):
     def reading(self, id_: bytes, size_bytes: int) -> AbstractContextManager[StoredChunk]:
         """The chunk, for as long as the block lasts. Raises: FileNotFoundError (it is gone for good)."""
 
-    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
-        """Whether `reading` begins without a wait for the disk."""
-
-    def read_at_once(
-        self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
-    ) -> StoredChunk | None:
-        """Fill `out`, and know the hash list if `hashes` are wanted; None where that takes more than a moment."""
+    def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
+        """The chunk's file, which the caller closes; None unless it opens without a wait for a disk or server."""
 
     def fault_of(self, id_: bytes) -> str:
         """Why a chunk is gone or broken, as far as that shows without scrubbing; else "". Raises: Unreachable."""

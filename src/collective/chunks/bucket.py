@@ -56,7 +56,7 @@ class StoredObject:
 
     def __init__(self, id_: bytes, size_bytes: int, fetch: Fetch, suspect: Callable[[str], Unreachable]) -> None:
         self._id = id_
-        self._size_bytes = size_bytes
+        self.size_bytes = size_bytes
         self._fetch = fetch
         self._suspect = suspect
         self.hashes = b""
@@ -67,22 +67,16 @@ class StoredObject:
             self._read(0, 0)
         return self.hashes
 
-    def cached_hash_list(self, id_: bytes) -> bytes:
-        return self.hashes
-
     def read(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview:
         memory[:size_bytes] = self._read(offset, offset + size_bytes)
         return memory[:size_bytes]
-
-    def read_cached(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None:
-        return None
 
     def prefetch_hash_list(self) -> None:
         pass
 
     def check(self, id_: bytes) -> None:
         try:
-            check_segments(self._read(0, self._size_bytes), self.hash_list(id_), 0)
+            check_segments(self._read(0, self.size_bytes), self.hash_list(id_), 0)
         except BrokenFileError as error:
             raise self._suspect(str(error)) from error
 
@@ -93,11 +87,11 @@ class StoredObject:
         """Raises: Unreachable."""
         ranges = [(start, end)] if end > start else []
         if not self.hashes:
-            ranges.append((self._size_bytes, self._size_bytes + trailer_bytes(self._size_bytes)))
+            ranges.append((self.size_bytes, self.size_bytes + trailer_bytes(self.size_bytes)))
         try:
             parts = self._fetch(ranges) if ranges else []  # another thread may have fetched the list meanwhile
             if not self.hashes:
-                self.hashes = verified_hashes(parts.pop(), self._id, self._size_bytes)
+                self.hashes = verified_hashes(parts.pop(), self._id, self.size_bytes)
         except BrokenFileError as error:
             raise self._suspect(str(error)) from error
         return parts[0] if parts else memoryview(b"")
@@ -267,12 +261,7 @@ class Bucket:
             self._read_lately[id_] = chunk
         yield chunk
 
-    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
-        return True
-
-    def read_at_once(
-        self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
-    ) -> StoredObject | None:
+    def open_at_once(self, id_: bytes, size_bytes: int) -> None:
         return None
 
     def _fetch(self, name: ObjectName, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:

@@ -12,14 +12,14 @@ A direct read begins and ends at edges of blocks, so it needs `room_for` its byt
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from typing import Self
 
 from collective.chunks.cached_open import open_cached
 from collective.chunks.encryption import HASH_BYTES, hash_segments, verify_hashes
@@ -131,7 +131,9 @@ def room_for(size_bytes: int) -> int:
 
 
 class OpenFile:
-    """A file with its users; closed when `dropped` by the cache of descriptors and unused. Reading is thread-safe."""
+    """A chunk's file, reference-counted: whoever opens or `share`s it closes it once. Thread-safe."""
+
+    _counting = threading.Lock()  # never held while the disk is waited for: an event loop takes it
 
     def __init__(self, path: str, size_bytes: int, descriptor: int | None = None) -> None:
         """`descriptor`: of the file, where it is open already. Raises: OSError."""
@@ -144,19 +146,28 @@ class OpenFile:
         self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if descriptor is None else descriptor
         self.opened_at = time.monotonic()
         self.hashes = b""  # the verified list, once it was asked for
-        self.users = 0
-        self.dropped = False
+        self.dropped = False  # by the cache of descriptors
+        self._users = 1
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def share(self) -> Self:
+        with self._counting:
+            self._users += 1
+        return self
 
     def close(self) -> None:
-        """As soon as it is unused."""
-        self.dropped = True
-        self.close_if_unused()
-
-    def close_if_unused(self) -> None:
-        if self.dropped and self.users == 0:
-            os.close(self.descriptor)
-            if self._direct is not None:
-                os.close(self._direct)
+        with self._counting:
+            self._users -= 1
+            if self._users:
+                return
+        os.close(self.descriptor)
+        if self._direct is not None:
+            os.close(self._direct)
 
     def hash_list(self, id_: bytes) -> bytes:
         """The verified hash list, read from the file once. Raises: BrokenFileError, OSError."""
@@ -281,90 +292,58 @@ class Descriptors:
         self._lock = threading.Lock()
         self._files: OrderedDict[bytes, OpenFile] = OrderedDict()
         self._forgotten = 0  # calls of `forget`
-        self._brief_wait = BriefWait()
 
     def __len__(self) -> int:
         return len(self._files)
 
-    @contextlib.contextmanager
-    def reading(self, id_: bytes, size_bytes: int, path: str) -> Iterator[OpenFile]:
-        """The open file of a chunk, for as long as the block lasts. Raises: OSError."""
+    def reading(self, id_: bytes, size_bytes: int, path: str) -> OpenFile:
+        """The open file of a chunk, which the caller closes. Raises: OSError."""
         with self._lock:
+            if file := self._share(id_):
+                return file
             forgotten = self._forgotten
-            if file := self._take(id_):
-                self._keep(id_, file)
-        if file is None:
-            file = OpenFile(path, size_bytes)  # without the lock, which an event loop takes too
-            with self._lock:
-                if id_ in self._files or forgotten != self._forgotten:  # it may be a file that was replaced
-                    file.close()
-                    file = self._take(id_) or OpenFile(path, size_bytes)
-                self._keep(id_, file)
-        try:
-            yield file
-        finally:
-            self._leave(file)
-
-    def read_at_once(
-        self, id_: bytes, size_bytes: int, path: str, out: memoryview, offset: int, *, hashes: bool
-    ) -> OpenFile | None:
-        """Fill `out` from the file of a chunk, and return the file, with its hash list known if `hashes` are wanted.
-        None when the disk needs longer than a `BriefWait`. Raises: BrokenFileError."""
-        if (file := self._use_cached(id_, size_bytes, path)) is None:
-            return None
-
-        def is_there() -> bool:  # both are asked for, so that the disk reads them at the same time
-            is_listed = not hashes or bool(file.cached_hash_list(id_))
-            return file.is_there(out, offset) and is_listed
-
-        try:
-            return file if self._brief_wait.until(is_there) else None
-        finally:
-            self._leave(file)
-
-    def opens_at_once(self, id_: bytes, size_bytes: int, path: str) -> bool:
-        """Open the file of a chunk unless the disk is needed for that; whether it is open."""
-        if file := self._use_cached(id_, size_bytes, path):
-            self._leave(file)
-        return file is not None
-
-    def _use_cached(self, id_: bytes, size_bytes: int, path: str) -> OpenFile | None:
+        file = OpenFile(path, size_bytes)  # without the lock, which an event loop takes too
         with self._lock:
-            file = self._take(id_)
-            if file is None:
-                opened = open_cached(path)
-                if opened is None:
-                    return None
-                file = OpenFile(path, size_bytes, opened)
-            self._keep(id_, file)
-            return file
+            if id_ not in self._files and forgotten == self._forgotten:
+                return self._keep(id_, file)
+            file.close()  # it may be a file that was replaced
+            return self._share(id_) or self._keep(id_, OpenFile(path, size_bytes))
+
+    def open_at_once(self, id_: bytes, size_bytes: int, path: str) -> OpenFile | None:
+        """As `reading`; None if the disk is needed to open it."""
+        with self._lock:
+            if file := self._share(id_):
+                return file
+            descriptor = open_cached(path)
+            return None if descriptor is None else self._keep(id_, OpenFile(path, size_bytes, descriptor))
 
     def forget(self, id_: bytes) -> None:
         """The file at this chunk's path is not the one it was."""
         with self._lock:
             self._forgotten += 1
-            if id_ in self._files:
-                self._files.pop(id_).close()
+            self._drop(id_)
 
     def close(self) -> None:
         with self._lock:
             for id_ in list(self._files):
-                self._files.pop(id_).close()
+                self._drop(id_)
 
-    def _take(self, id_: bytes) -> OpenFile | None:
+    def _share(self, id_: bytes) -> OpenFile | None:
         """A file that is open. After a while it is looked up again: a descriptor reads what was deleted long ago."""
-        if id_ in self._files and time.monotonic() - self._files[id_].opened_at > OPEN_SECONDS:
-            self._files.pop(id_).close()
-        return self._files.pop(id_, None)
+        file = self._files.get(id_)
+        if file is None or time.monotonic() - file.opened_at > OPEN_SECONDS:
+            self._drop(id_)
+            return None
+        self._files.move_to_end(id_)
+        return file.share()
 
-    def _keep(self, id_: bytes, file: OpenFile) -> None:
-        """As the one used last; it has one user more."""
-        self._files[id_] = file
-        file.users += 1
-        while len(self._files) > self._limit:
-            self._files.popitem(last=False)[1].close()
+    def _keep(self, id_: bytes, file: OpenFile) -> OpenFile:
+        self._files[id_] = file.share()
+        if len(self._files) > self._limit:
+            self._drop(next(iter(self._files)))
+        return file
 
-    def _leave(self, file: OpenFile) -> None:
-        with self._lock:
-            file.users -= 1
-            file.close_if_unused()
+    def _drop(self, id_: bytes) -> None:
+        if file := self._files.pop(id_, None):
+            file.dropped = True
+            file.close()

@@ -268,7 +268,7 @@ class Disk:
         for id_, size_bytes in self._unreadable.copy().items():
             path = chunk_file(self.directory, id_, size_bytes)
             try:
-                with contextlib.closing(OpenFile(path, size_bytes)) as file:
+                with OpenFile(path, size_bytes) as file:
                     file.check(id_)
             except (BrokenFileError, OSError) as error:
                 if isinstance(error, FileNotFoundError) and os.path.isdir(os.path.dirname(path)):
@@ -347,20 +347,14 @@ class Disk:
                 written.append(WrittenFile(temporary, final, len(encrypted), descriptor, settle))
         self._committer.submit(*written)
 
-    def reading(self, id_: bytes, size_bytes: int) -> contextlib.AbstractContextManager[OpenFile]:
+    def reading(self, id_: bytes, size_bytes: int) -> OpenFile:
         """Raises: OSError."""
         return self._files.reading(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
 
-    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
+    def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """FUSE and network file systems ask their server at every open."""
-        return self.is_local and self._files.opens_at_once(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
-
-    def read_at_once(
-        self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
-    ) -> OpenFile | None:
-        """Raises: BrokenFileError."""
         path = chunk_file(self.directory, id_, size_bytes)
-        return self._files.read_at_once(id_, size_bytes, path, out, offset, hashes=hashes) if self.is_local else None
+        return self._files.open_at_once(id_, size_bytes, path) if self.is_local else None
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         """Move a chunk file to where it can be removed at leisure: a large one takes its time. Raises:
@@ -457,7 +451,7 @@ def _make_subfolders(place: Path) -> None:
 
 
 def _is_whole(path: str, id_: bytes, size_bytes: int) -> bool:
-    with contextlib.suppress(BrokenFileError, OSError), contextlib.closing(OpenFile(path, size_bytes)) as file:
+    with contextlib.suppress(BrokenFileError, OSError), OpenFile(path, size_bytes) as file:
         file.check(id_)
         return True
     return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -50,10 +50,10 @@ def read_run(
             raise Corrupt(f"a stored chunk cannot be read: {error}") from error
 
 
-def _open(folders: Sequence[Path], id_: bytes, size_bytes: int) -> closing[OpenFile]:
+def _open(folders: Sequence[Path], id_: bytes, size_bytes: int) -> OpenFile:
     for folder in folders:
         with suppress(OSError):  # not there, or the disk is not
-            return closing(OpenFile(chunk_file(folder, id_, size_bytes), size_bytes))
+            return OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
     raise NotFound("no disk of this machine has that chunk")
 
 

@@ -160,13 +160,18 @@ def decrypt_segments(
     return plain_bytes
 
 
+def run_bytes(size_bytes: int, first: int, count: int) -> int:
+    """Encrypted bytes of a run of segments, cut at the end of a chunk of this encrypted size. Raises: NotFound."""
+    length = min(count * ENCRYPTED_SEGMENT_BYTES, size_bytes - first * ENCRYPTED_SEGMENT_BYTES)
+    if first < 0 or length <= 0:
+        raise NotFound("no such segment in the chunk")
+    return length
+
+
 def range_of(size_bytes: int, first: int, count: int, memory: memoryview) -> tuple[int, int]:
     """(offset, bytes) of segments in a chunk of this encrypted size. Raises: NotFound, ValueError (too little
     memory)."""
-    start = first * ENCRYPTED_SEGMENT_BYTES
-    wanted = min(count * ENCRYPTED_SEGMENT_BYTES, size_bytes - start)
-    if first < 0 or wanted <= 0:
-        raise NotFound("no such segment in the chunk")
+    wanted = run_bytes(size_bytes, first, count)
     if len(memory) < wanted:
         raise ValueError(f"{len(memory)} bytes of room for {wanted} of a chunk")
-    return start, wanted
+    return first * ENCRYPTED_SEGMENT_BYTES, wanted

@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -78,7 +78,7 @@ class ReadCache:
         size = encrypted_size(run.size_bytes)
         for area in CHUNK_AREAS:
             path = self._path(area, run.chunk_id, size)
-            with suppress(BrokenFileError, OSError), closing(OpenFile(str(path), size)) as file:
+            with suppress(BrokenFileError, OSError), OpenFile(str(path), size) as file:
                 hashes = file.hash_list(run.chunk_id)
                 read_exactly(file.descriptor, into[: run.encrypted_bytes], run.first * ENCRYPTED_SEGMENT_BYTES)
                 if any(into[:_TAG_BYTES]):

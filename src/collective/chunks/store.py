@@ -29,19 +29,21 @@ from collective.chunks.backend import (
     StoredChunk,
     refuses_only_changes,
 )
-from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
+from collective.chunks.chunk_file import BriefWait, BrokenFileError, trailer_bytes
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
-from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
+from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import format_shortfall
 from collective.core.tasks import finish
 from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
 LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
+
+_Outcome = Future[CollectiveError | None]  # the end of a write or a removal, and why a write failed
 
 
 class ChunkStore:
@@ -58,10 +60,11 @@ class ChunkStore:
         self._lock = threading.RLock()  # of the index and of what is arriving
         self._moving = threading.RLock()  # taken first: keeps files and index in step while the disk is waited for
         self._index = ChunkIndex()
-        self._arriving: dict[bytes, Future[None]] = {}
+        self._arriving: dict[bytes, _Outcome] = {}
         self._arriving_bytes = 0
-        self._leaving: dict[Future[None], set[bytes]] = {}  # the end of each removal under way, and its chunks
+        self._leaving: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
         self._writers = ThreadPoolExecutor(WRITERS, thread_name_prefix="chunk-writer")
+        self._brief_wait = BriefWait()
         self._closed = False
         for folder in range(FOLDERS):
             self._index.load(folder, backend.load(folder))
@@ -116,8 +119,8 @@ class ChunkStore:
         left = [(index, id_, memoryview(encrypted).cast("B")) for index, (id_, encrypted) in enumerate(chunks)]
         while left:
             ours: list[tuple[bytes, memoryview]] = []
-            writing: list[tuple[Future[None], int]] = []
-            others: list[tuple[Future[None], tuple[int, bytes, memoryview]]] = []
+            writing: list[tuple[_Outcome, int]] = []
+            others: list[tuple[_Outcome, tuple[int, bytes, memoryview]]] = []
             free = self._backend.free_bytes  # a pool or a server may not answer
             free_on_disk = free() if self._backend.is_local or not self.is_scrubbed else await asyncio.to_thread(free)
             for chunk in left:
@@ -140,7 +143,7 @@ class ChunkStore:
             left = [chunk for _, chunk in others]
         return found
 
-    def _begin(self, id_: bytes, size_bytes: int, free_on_disk: int) -> tuple[Future[None] | None, bool]:
+    def _begin(self, id_: bytes, size_bytes: int, free_on_disk: int) -> tuple[_Outcome | None, bool]:
         """What to wait for: nothing (it is here), a removal, another write, or ours (True), which gets its room."""
         if len(id_) != CHUNK_ID_BYTES or not 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
             raise Corrupt(f"an encrypted chunk of {size_bytes} bytes with an id of {len(id_)} cannot be")
@@ -161,7 +164,7 @@ class ChunkStore:
                     f"the storage is full: {format_shortfall(size_bytes, free_bytes)}",
                     f"make room on its disk, raise --storage, or add a node{hint and f'; {hint}'}",
                 )
-            ours: Future[None] = Future()
+            ours: _Outcome = Future()
             ours.set_running_or_notify_cancel()  # no cancelled wait may cancel it for all
             self._arriving[id_] = ours
             self._arriving_bytes += size_bytes
@@ -174,13 +177,8 @@ class ChunkStore:
             arriving = self._arriving.pop(id_)
             self._arriving_bytes -= size_bytes
             if error is None:
-                self._index.add(id_, size_bytes)
-                self._missing.remove(id_)
-                self._gone.remove(id_)
-        if error is None:
-            arriving.set_result(None)
-        else:
-            arriving.set_exception(error)
+                self._add(id_, size_bytes)
+        arriving.set_result(error)
 
     async def _write_uncancelled(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
         """Write in threads, and wait for their end even when cancelled: until then they read the caller's buffers."""
@@ -241,39 +239,40 @@ class ChunkStore:
         edge of a page on, much is read faster. Raises: NotFound (no such chunk or segment), Corrupt (the file is gone,
         short or unreadable; it is set aside), Misconfigured, ValueError.
         """
-        size = self.size_of(id_)
-        start, wanted = range_of(size, first, count, memory)
-        with self._reading(id_, size) as file:
-            return file.read(memory, start, wanted)
+        with self._reading(id_) as file:
+            return file.read(memory, *range_of(file.size_bytes, first, count, memory))
 
     def read_short(
         self, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
     ) -> tuple[int, int] | None:
         """A few segments of a chunk of this encrypted size into `memory`, the hash list before them if asked for: how
-        many bytes the list has, and all. None where that takes more than a moment, or fails."""
-        start = first * ENCRYPTED_SEGMENT_BYTES
-        end = min(start + count * ENCRYPTED_SEGMENT_BYTES, size_bytes)
-        is_here = start < end and self.has(id_, size_bytes)
+        many bytes the list has, and all. None where that takes longer than a `BriefWait`, or the disk fails. Raises:
+        NotFound."""
+        if self.size_of(id_) != size_bytes:
+            raise NotFound("no such chunk here")
         list_bytes = trailer_bytes(size_bytes) - 1 if hashes else 0
-        out = memory[list_bytes : list_bytes + end - start]
-        file = None
-        with contextlib.suppress(BrokenFileError):
-            file = self._backend.read_at_once(id_, size_bytes, out, start, hashes=hashes) if is_here else None
-        if file is None:
+        start, wanted = range_of(size_bytes, first, count, memory[list_bytes:])
+        out = memory[list_bytes : list_bytes + wanted]
+        if (file := self._backend.open_at_once(id_, size_bytes)) is None:
             return None
-        if hashes:
-            memory[:list_bytes] = file.hashes
-        return list_bytes, list_bytes + end - start
+
+        def is_there() -> bool:  # both are asked for, so that the disk reads them at the same time
+            is_listed = not hashes or bool(file.cached_hash_list(id_))
+            return file.is_there(out, start) and is_listed
+
+        with file, contextlib.suppress(BrokenFileError):
+            if self._brief_wait.until(is_there):
+                memory[:list_bytes] = file.hashes if hashes else b""
+                return list_bytes, list_bytes + wanted
+        return None
 
     def read_short_from_disk(
         self, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
     ) -> tuple[int, int]:
-        """As `read_short`, whatever has to be waited for. Raises: NotFound, Corrupt (the chunk is set aside)."""
-        if not self.has(id_, size_bytes):
-            raise NotFound("no such chunk here")
+        """After `read_short` gave None: waits for the disk. Raises: NotFound, Corrupt (the chunk is set aside)."""
         list_bytes = trailer_bytes(size_bytes) - 1 if hashes else 0
         start, wanted = range_of(size_bytes, first, count, memory[list_bytes:])
-        with self._reading(id_, size_bytes) as file:
+        with self._reading(id_) as file:
             if hashes:
                 file.prefetch_hash_list()
             file.read(memory[list_bytes : list_bytes + wanted], start, wanted)
@@ -285,28 +284,26 @@ class ChunkStore:
 
         Never waits for the disk, so an event loop may call it, and sets nothing aside. Raises: NotFound, ValueError.
         """
-        size = self.size_of(id_)
-        start, wanted = range_of(size, first, count, memory)
-        if self._backend.opens_at_once(id_, size):
-            with contextlib.suppress(BrokenFileError, OSError), self._backend.reading(id_, size) as file:
-                return file.read_cached(memory, start, wanted)
+        if file := self._backend.open_at_once(id_, self.size_of(id_)):
+            with file:
+                return file.read_cached(memory, *range_of(file.size_bytes, first, count, memory))
         return None
 
     def read_hashes(self, id_: bytes) -> bytes:
         """The chunk's hash list, verified against its id. Raises: NotFound, Corrupt (the chunk is set aside)."""
-        with self._reading(id_, self.size_of(id_)) as file:
+        with self._reading(id_) as file:
             return file.hash_list(id_)
 
     def read_cached_hashes(self, id_: bytes) -> bytes | None:
         """As `read_hashes`, without waiting for the disk; None if that is needed, also to set the chunk aside."""
-        if self._backend.opens_at_once(id_, size := self.size_of(id_)):
-            with contextlib.suppress(BrokenFileError, OSError), self._backend.reading(id_, size) as file:
+        if file := self._backend.open_at_once(id_, self.size_of(id_)):
+            with file, contextlib.suppress(BrokenFileError):
                 return file.cached_hash_list(id_) or None
         return None
 
     def check(self, id_: bytes) -> None:
         """Read the whole chunk from the disk and check every segment. Raises: NotFound, Corrupt (it is set aside)."""
-        with self._reading(id_, self.size_of(id_)) as file:
+        with self._reading(id_) as file:
             file.check(id_)
 
     def set_aside_broken(self, ids: Iterable[bytes]) -> None:
@@ -322,7 +319,7 @@ class ChunkStore:
     def uncache(self, ids: Iterable[bytes]) -> None:
         """Let the kernel forget the pages of these chunks; they are read from the disk next time. May be repeated."""
         for id_ in ids:
-            with contextlib.suppress(CollectiveError), self._reading(id_, self.size_of(id_)) as file:
+            with contextlib.suppress(CollectiveError), self._reading(id_) as file:
                 file.uncache()
 
     def chunk_after(self, id_: bytes) -> tuple[bytes, int] | None:
@@ -331,10 +328,10 @@ class ChunkStore:
             return self._index.after(id_)
 
     @contextlib.contextmanager
-    def _reading(self, id_: bytes, size: int) -> Iterator[StoredChunk]:
+    def _reading(self, id_: bytes) -> Iterator[StoredChunk]:
         """The chunk's open file. What turns out broken inside the block is set aside and reported as Corrupt."""
         try:
-            with self._backend.reading(id_, size) as file:
+            with self._backend.reading(id_, self.size_of(id_)) as file:
                 try:
                     yield file
                 except BrokenFileError as error:
@@ -407,14 +404,12 @@ class ChunkStore:
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._moving, self._lock:
             if id_ not in self._arriving or not self.is_scrubbed:  # else the new file may not be durable yet
-                self._index.add(id_, size_bytes)
-                self._missing.remove(id_)
-                self._gone.remove(id_)
+                self._add(id_, size_bytes)
 
     @contextlib.contextmanager
     def removing(self, ids: Iterable[bytes]) -> Iterator[None]:
         """A put of these chunks waits for the end of the block: it must not count on a file that is about to go."""
-        removed: Future[None] = Future()
+        removed: _Outcome = Future()
         removed.set_running_or_notify_cancel()
         with self._lock:
             self._leaving[removed] = set(ids)
@@ -496,6 +491,12 @@ class ChunkStore:
                 is_read_only=refusal is not None,
             )
 
+    def _add(self, id_: bytes, size_bytes: int) -> None:
+        """A chunk is here. The lock is held."""
+        self._index.add(id_, size_bytes)
+        self._missing.remove(id_)
+        self._gone.remove(id_)
+
     def _free_bytes(self, free_on_disk: int) -> int:
         """What may still be written here, by pledge and reserve. The lock is held."""
         return max(0, min(self._capacity_bytes - self._index.total_bytes, free_on_disk - self._reserve_bytes))
@@ -516,13 +517,7 @@ def were_there(found: list[bool | CollectiveError]) -> list[bool]:
     return [one is True for one in found]
 
 
-async def _outcome(writing: Future[None]) -> CollectiveError | None:
+async def _outcome(writing: _Outcome) -> CollectiveError | None:
     """Wait for the end of a write: why the chunk is not here."""
-    try:
-        if writing.done():  # most of those that share a sync
-            writing.result()
-        else:
-            await asyncio.wrap_future(writing)
-    except CollectiveError as error:
-        return error.bare()
-    return None
+    error = writing.result() if writing.done() else await asyncio.wrap_future(writing)  # most share a sync
+    return error and error.bare()

@@ -22,10 +22,11 @@ from functools import partial
 from typing_extensions import Buffer
 
 from collective.chunks import DiskReader, room_for
+from collective.chunks.encryption import run_bytes
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
-from collective.core.layout import ChunkReference, encrypted_size
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
@@ -37,7 +38,6 @@ from collective.transfer.nodes.ticket_sessions import (
     TicketSessions,
     chunks_listed,
     no_such_chunk,
-    segment_run,
 )
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, lane_pb2
@@ -74,15 +74,14 @@ class RelayService:
         """LANE_READ, as a node answers it."""
         request = lane_pb2.ReadRequest.FromString(head)
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
-        _, length = segment_run(size, request.first_segment, request.segment_count)
         # before the gate: a connection that takes nothing holds up itself alone
-        buffer = await caller.memory(room_for(_answer_bytes(request, length)))
+        buffer = await caller.memory(room_for(_answer_bytes(request, size)))
         node_of: dict[int, NodeRecord] = caller.state.setdefault("nodes", BoundedMap(HANDLES_PER_CONNECTION))
         handle, nodes = request.handle, self.nodes.all()
         async with self._gates[caller.peer.member_domain]:
             node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
             if node is None or not (found := await self._from_disk(node, request, size, buffer)):
-                node_of[handle], found = await self._from_nodes(request, size, length, buffer, node)
+                node_of[handle], found = await self._from_nodes(request, size, buffer, node)
         return lane_pb2.ReadReply(hash_bytes=len(found[0]), sealed_size_bytes=size).SerializeToString(), found
 
     async def _from_disk(
@@ -91,11 +90,10 @@ class RelayService:
         """The hash list and the segments from the disk of a running node. None: the nodes have to be asked."""
         if self._own_disk is None or request.check or node.status is None:
             return None
-        count, length = segment_run(size, request.first_segment, request.segment_count)
-        run = request.chunk_id, size, request.first_segment, count
+        run = request.chunk_id, size, request.first_segment, request.segment_count
         if found := await self._own_disk.read_of(node.address.local_part, run, buffer, hashes=request.with_hashes):
-            self.relayed_bytes += length
-            node.directly_served_bytes += length
+            self.relayed_bytes += len(found[1])
+            node.directly_served_bytes += len(found[1])
         return found
 
     async def read_segments(
@@ -107,7 +105,7 @@ class RelayService:
         size = chunks_listed(request.layout.pages, request.page_index, request.page).get(request.chunk_id)
         if size is None:
             raise no_such_chunk()
-        count, _ = segment_run(size, request.first_segment, request.segment_count)
+        count = -(-run_bytes(size, request.first_segment, request.segment_count) // ENCRYPTED_SEGMENT_BYTES)
         async with self._gates[member]:
             for start in range(0, count, PART_SEGMENTS):
                 part = lane_pb2.ReadRequest(
@@ -143,17 +141,17 @@ class RelayService:
 
     async def _copy_from_nodes(self, request: lane_pb2.ReadRequest, size: int) -> tuple[bytes, bytes]:
         """The hash list, if it is asked for, and the encrypted segments. Raises as `_from_nodes`."""
-        _, length = segment_run(size, request.first_segment, request.segment_count)
-        buffer = memoryview(bytearray(_answer_bytes(request, length)))
-        _, (hashes, encrypted) = await self._from_nodes(request, size, length, buffer)
+        buffer = memoryview(bytearray(_answer_bytes(request, size)))
+        _, (hashes, encrypted) = await self._from_nodes(request, size, buffer)
         return hashes, bytes(encrypted)
 
     async def _from_nodes(
-        self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview, first: NodeRecord | None = None
+        self, request: lane_pb2.ReadRequest, size: int, buffer: memoryview, first: NodeRecord | None = None
     ) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
         """Ask own nodes in turn, silent ones last, until one has it: that node, the hash list, and the segments in the
         buffer. Raises: NotFound (none has), Unreachable (one does not answer)."""
         request.handle = 0  # nodes answer their own coordinator without a ticket
+        length = run_bytes(size, request.first_segment, request.segment_count)
         reasons: list[CollectiveError] = [no_such_chunk()]
         for node in sorted(self.nodes.all(), key=lambda one: (one.status is None, one is not first)):
             self._turn += 1
@@ -174,9 +172,10 @@ class RelayService:
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the buffer
 
 
-def _answer_bytes(request: lane_pb2.ReadRequest, length: int) -> int:
-    """The most that the answer's body can hold: hashes, when they are asked for, and encrypted segments."""
-    return length + (HASHES_BYTES if request.with_hashes else 0)
+def _answer_bytes(request: lane_pb2.ReadRequest, size: int) -> int:
+    """The most that the answer's body can hold: hashes, when they are asked for, and encrypted segments. Raises:
+    NotFound."""
+    return run_bytes(size, request.first_segment, request.segment_count) + (HASHES_BYTES if request.with_hashes else 0)
 
 
 def relay_handlers(service: RelayService) -> Mapping[int, DataHandler]:

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError, Message
 from typing_extensions import Buffer
 
 from collective.chunks import ChunkStore, chunk_id, hash_segments, room_for
+from collective.chunks.encryption import run_bytes
 from collective.chunks.store import were_there
 from collective.core.address import parse_address
 from collective.core.bounded_map import BoundedMap
@@ -53,7 +54,7 @@ from collective.net.methods import NODE_DATA, guarded
 from collective.transfer.content.shared_memory import SharedReceiver
 from collective.transfer.content.small_chunks import ask_present, bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
-from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk, segment_run
+from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import feed_pb2, lane_pb2
 
@@ -146,29 +147,27 @@ class NodeService:
         wrap: Callable[[lane_pb2.ReadReply], Message],
     ) -> ShortReply | Callable[[], ShortReply]:
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
-        count, length = segment_run(size, request.first_segment, request.segment_count)
-        run = request.chunk_id, size, request.first_segment, count, room
+        run = request.chunk_id, size, request.first_segment, request.segment_count, room
 
         def reply(hash_bytes: int, body_bytes: int) -> ShortReply:
             found = lane_pb2.ReadReply(hash_bytes=hash_bytes, sealed_size_bytes=size)
             return wrap(found).SerializeToString(), body_bytes
 
-        self.served_bytes += length
-        found = self.store.read_short(*run, hashes=request.with_hashes)
+        found = self.store.read_short(*run, hashes=request.with_hashes)  # NotFound at once: this disk may hang
+        self.served_bytes += run_bytes(size, request.first_segment, request.segment_count)
         if found is not None:
             return reply(*found)
-        self.store.size_of(request.chunk_id)  # a reader who needs another disk does not wait for this one
         return self._timed()(lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes)))
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ReadRequest.FromString(head)
         size = self._opened_size(caller, request)
-        count, length = segment_run(size, request.first_segment, request.segment_count)
+        length = run_bytes(size, request.first_segment, request.segment_count)
         if request.check:
             await asyncio.to_thread(self.store.check, request.chunk_id)
         memory = await caller.memory(room_for(length))
         # the hop to a thread costs a tenth of a read: only what must wait for the disk takes it
-        run = request.chunk_id, request.first_segment, count, memory
+        run = request.chunk_id, request.first_segment, request.segment_count, memory
         hashes = self.store.read_cached_hashes(request.chunk_id) if request.with_hashes else b""
         out = self.store.read_cached(*run)
         if out is None:
@@ -256,13 +255,9 @@ class NodeService:
             self._written[upload_id] = self._written.get(upload_id, 0) - refused_bytes
         self.received_bytes += kept_bytes
         for id_, encrypted in kept:
-            self._note_sender(id_, member)
+            self._senders[id_] = tuple({*self._senders.get(id_, ()), member})  # it had all bytes of the chunk
             await self._limit_cache(id_, len(encrypted))
         return {id_ for (id_, _), there in zip(coming, were_there(found), strict=True) if not there}
-
-    def _note_sender(self, chunk_id: bytes, member: str) -> None:
-        """The member had all bytes of a chunk."""
-        self._senders[chunk_id] = tuple({*self._senders.get(chunk_id, ()), member})
 
     async def _limit_cache(self, chunk_id: bytes, size_bytes: int) -> None:
         if leaving := self.limits.note_use(chunk_id, size_bytes):

@@ -20,7 +20,7 @@ from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
-from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, decode_page, encrypted_size
+from collective.core.layout import decode_page, encrypted_size
 from collective.identity import check_ticket, open_ticket
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.wire import feed_pb2, lane_pb2, ticket_pb2
@@ -33,14 +33,6 @@ LAYOUTS_KEPT = 64  # presented layouts remembered for other connections of the s
 def no_such_chunk() -> NotFound:
     """The one answer for what is absent and what is forbidden."""
     return NotFound("no such chunk under this ticket")
-
-
-def segment_run(size_bytes: int, first: int, count: int) -> tuple[int, int]:
-    """(segments, encrypted bytes) of a run, cut at the end of a chunk of this encrypted size. Raises: NotFound."""
-    count = min(count, -(-size_bytes // ENCRYPTED_SEGMENT_BYTES) - first)
-    if count <= 0:
-        raise NotFound("no such segment in the chunk")
-    return count, min(count * ENCRYPTED_SEGMENT_BYTES, size_bytes - first * ENCRYPTED_SEGMENT_BYTES)
 
 
 @dataclass
