@@ -23,6 +23,7 @@ from collective.core.buffers import fresh_buffer
 from collective.core.layout import SEGMENT_BYTES
 
 UNREAD_SECONDS = 30.0  # prefetched bytes that were not read in this time are ordinary ones
+BlockKey = tuple[Hashable, int]  # the content's key, and the block's index in it
 
 
 def segment_mask(first: int, count: int) -> int:
@@ -39,7 +40,7 @@ class Slot:
     reader is beyond it; an `abandoned` slot has left the cache. `fetches` belong to the fetch that fills.
     """
 
-    key: Hashable
+    key: BlockKey
     size_bytes: int
     buffer: mmap.mmap
     view: memoryview
@@ -75,20 +76,20 @@ class SlotCache:
     def __init__(self, capacity_bytes: int) -> None:
         self._capacity_bytes = capacity_bytes
         self.allocated_bytes = 0  # buffers in use and spare; never more than the capacity
-        self._slots: OrderedDict[Hashable, Slot] = OrderedDict()  # least recently used first
+        self._slots: OrderedDict[BlockKey, Slot] = OrderedDict()  # least recently used first
         self._spare: dict[int, list[mmap.mmap]] = {}
 
     def __len__(self) -> int:
         return len(self._slots)
 
-    def find(self, key: Hashable) -> Slot | None:
+    def find(self, key: BlockKey) -> Slot | None:
         """The slot of this block, now the most recently used."""
         slot = self._slots.get(key)
         if slot is not None:
             self._slots.move_to_end(key)
         return slot
 
-    def obtain(self, key: Hashable, size_bytes: int, now: float, *, ahead: bool) -> Slot | None:
+    def obtain(self, key: BlockKey, size_bytes: int, now: float, *, ahead: bool) -> Slot | None:
         """The slot of this block of `size_bytes`, made when there is none; None when no room can be made now.
 
         `ahead` asks as read-ahead (see the table above).
@@ -110,7 +111,7 @@ class SlotCache:
             del self._slots[slot.key]
             self.allocated_bytes -= len(slot.buffer)
 
-    def peek(self, key: Hashable) -> Slot | None:
+    def peek(self, key: BlockKey) -> Slot | None:
         """The slot of this block, without using it."""
         return self._slots.get(key)
 

@@ -24,7 +24,6 @@ from collective.mount.library_interface import Source
 from collective.mount.read.cache import segment_mask
 from collective.mount.read.queues import COPY_PROGRAMS, FetchQueue
 from collective.mount.read.read_ahead import RUN_BYTES, ReadAhead, Stream
-from collective.mount.read.retry import Outage
 from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
@@ -52,7 +51,8 @@ class Content:
     source: Source | None = None
     opening: asyncio.Task[CollectiveError | None] | None = None
     block_bytes: int = RUN_BYTES
-    outage: Outage = field(default_factory=Outage)
+    away_since: float = 0.0  # since when no holder could be reached, in monotonic seconds …
+    failed_at: float = float("-inf")  # … and when that was last so
     key: Hashable = field(init=False)
     size_bytes: int = field(init=False)
     _program: tuple[int, str] = (0, "")  # the thread whose name was looked up, and that name

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from functools import partial
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.layout import SEGMENT_BYTES, stretches
 from collective.core.observe import Observer
+from collective.core.tasks import Tasks
 from collective.mount.library_interface import Source
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content
@@ -49,26 +50,20 @@ class _Fetch:
 
 
 class Fetches:
-    """All fetches of one mount. `start` runs a task that its owner ends; once `is_shut`, none begins."""
+    """All fetches of one mount. Its owner ends the `tasks`; once `is_shut`, none begins."""
 
-    def __init__(
-        self,
-        cache: SlotCache,
-        settings: MountSettings,
-        observer: Observer,
-        start: Callable[[Coroutine[object, object, None]], object],
-    ) -> None:
+    def __init__(self, cache: SlotCache, settings: MountSettings, observer: Observer, tasks: Tasks) -> None:
         self._cache = cache
         self._settings = settings
         self._observer = observer
-        self._start = start
+        self._tasks = tasks
         self._unpinned = asyncio.Event()
         self._ahead_count = 0
         self._all = FetchQueue()
         self._lines: defaultdict[str, Line] = defaultdict(Line)
         self.count = 0
         """Under way now."""
-        self._hungry: dict[Content, None] = {}
+        self._deferred: dict[Content, None] = {}  # their read-ahead waits for a fetch to end
         self.is_shut = False
 
     def check_open(self) -> None:
@@ -81,14 +76,14 @@ class Fetches:
         if (source := content.source) is None or self.is_shut:
             return
         if not content.readahead.wants_more:
-            self._hungry.pop(content, None)
+            self._deferred.pop(content, None)
             return
         kinds = {stream.is_copy for stream in content.readahead.streams}
         begun = [self._begin_ahead(content, source, is_copy=is_copy) for is_copy in sorted(kinds)]
         if all(begun):
-            self._hungry.pop(content, None)
+            self._deferred.pop(content, None)
         else:
-            self._hungry[content] = None
+            self._deferred[content] = None
 
     def _begin_ahead(self, content: Content, source: Source, *, is_copy: bool) -> bool:
         """The same for its copies, or for its other readers. Whether all that they want was begun."""
@@ -113,27 +108,20 @@ class Fetches:
                 break
             if not slot.valid and not slot.pending and not slot.pins:
                 slot.unread_since = now
-            self.launch(content, source, slot, index, span, ahead=True)
+            self.launch(content, source, slot, span, ahead=True)
         return False
 
     def launch(
-        self,
-        content: Content,
-        source: Source,
-        slot: Slot,
-        index: int,
-        span: Span,
-        *,
-        ahead: bool,
-        in_turn: bool = False,
+        self, content: Content, source: Source, slot: Slot, span: Span, *, ahead: bool, in_turn: bool = False
     ) -> None:
-        """Start fetches for those segments of `span` in block `index` that are neither there nor on their way.
+        """Start fetches for those segments of `span` in the slot's block that are neither there nor on their way.
         `in_turn`: each waits until the line has room, as those of copies always do beside a film. Others start at once,
         since the disk cache may have them."""
         self.check_open()
         queues = self._queues(content, source, is_copy=span.is_copy)
         queue, most_bytes = self._window(content, source, is_copy=span.is_copy)
         in_turn |= span.is_copy and self.beside_film(source) is not None
+        _, index = slot.key
         chunk, inside = divmod(index * content.block_bytes, source.layout.chunk_size_bytes)
         absent = slot.absent(content.segments(index, span.start, span.end))
         for first, count in stretches(absent, step_of(source) // SEGMENT_BYTES):
@@ -149,7 +137,7 @@ class Fetches:
             self._ahead_count += ahead
             self.count += 1
             fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
-            self._start(self._fill_slot(content, source, slot, fetch, fill))
+            self._tasks.start(self._fill_slot(content, source, slot, fetch, fill))
 
     def _queues(self, content: Content, source: Source, *, is_copy: bool) -> list[FetchQueue]:
         """The queues in which a fetch counts that begins now."""
@@ -245,16 +233,16 @@ class Fetches:
             self.count -= 1
             fetch.done.set_result(error)
             self.unpin(slot)
-            self._feed_hungry(content, failed=error is not None)
+            self._resume_read_ahead(content, failed=error is not None)
 
-    def _feed_hungry(self, just_fetched: Content, *, failed: bool) -> None:
+    def _resume_read_ahead(self, just_fetched: Content, *, failed: bool) -> None:
         """A place became free: the others first, so that one reader does not take all of them."""
         if failed:
-            self._hungry.pop(just_fetched, None)  # until its reader asks again
-        for content in list(self._hungry):
+            self._deferred.pop(just_fetched, None)  # until its reader asks again
+        for content in list(self._deferred):
             if content is not just_fetched:
                 self.fetch_ahead(content)
-        if just_fetched in self._hungry:
+        if just_fetched in self._deferred:
             self.fetch_ahead(just_fetched)
 
 

@@ -9,11 +9,9 @@ returned by `read` is valid until the caller's next `await`; a slot is pinned fo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
-from typing import TypeVar
 
 from collective.catalog.models import Node, VersionReference
 from collective.core.buffers import fresh_buffer
@@ -21,12 +19,13 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
+from collective.core.tasks import Tasks
 from collective.mount.library_interface import ReadStatistics, Source, Sources
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
-from collective.mount.read.retry import Patience
+from collective.mount.read.retry import Retries
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
 from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReadCache
 from collective.mount.settings import MountSettings
@@ -34,7 +33,6 @@ from collective.mount.settings import MountSettings
 RIGHT_SECONDS = 1.0  # many files are opened in that time
 RIGHT_OF_OPEN_SECONDS = 60.0
 EDGE_BYTES = 4 * MIB  # no chunk but the last is shorter
-T = TypeVar("T")
 
 
 class ContentReader:
@@ -50,23 +48,18 @@ class ContentReader:
         self._cache = SlotCache(settings.cache_size_bytes)
         self._contents = ContentTable(settings)
         self._shares = Shares(settings.cache_size_bytes, settings.read_ahead_bytes)
-        self._patience = Patience(settings.away_seconds, observer)
-        self._group = asyncio.TaskGroup()
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._retries = Retries(settings.away_seconds, observer)
+        self._tasks = Tasks()
         self._short = ShortReadCache(settings.cache_size_bytes)
         self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
         self._played_at = float("-inf")  # when a large file was last read in order
-        self._fetches = Fetches(self._cache, settings, observer, self._start)
+        self._fetches = Fetches(self._cache, settings, observer, self._tasks)
 
     async def __aenter__(self) -> ContentReader:
-        await self._group.__aenter__()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.shut()
-        await self._group.__aexit__(kind, error, trace)
 
     @property
     def is_fetching(self) -> bool:
@@ -81,17 +74,14 @@ class ContentReader:
     def allow_waiting(self, requests: int) -> None:
         """The kernel has up to so many requests of its read-ahead under way in the mount: two thirds of them may wait
         for homes that are away, and the others are left for files that can be read."""
-        self._patience.most_waiting = requests * 2 // 3
+        self._retries.most_waiting = requests * 2 // 3
 
     async def shut(self) -> None:
         """Break off all fetches (their readers get EIO). May be repeated."""
         self._fetches.is_shut = True
-        self._patience.shut()
+        self._retries.shut()
         await asyncio.sleep(0)  # a task cancelled before its first step would settle nothing
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.cancel()
 
     def open(self, reference: VersionReference) -> Content:
         """One more reader of this content; no call is made yet."""
@@ -116,7 +106,7 @@ class ContentReader:
         if (source := self._open_at_once(content)) is not None:
             self._begin_beginning(content, source)
         elif content.opening is None:
-            content.opening = self._start(self._open(content))
+            content.opening = self._tasks.start(self._open(content))
 
     def fetch_beginning(self, reference: VersionReference) -> None:
         """Fetch the first bytes, since the content will probably be opened soon. Its readers get the errors."""
@@ -148,7 +138,7 @@ class ContentReader:
                 self._contents.release(content)
 
         if not self._fetches.is_shut:
-            self._start(run(self._contents.acquire(reference)))
+            self._tasks.start(run(self._contents.acquire(reference)))
 
     async def _read_beginning(self, content: Content, source: Source) -> None:
         if (arriving := self._begin_beginning(content, source)) is not None:
@@ -242,12 +232,12 @@ class ContentReader:
             return found
         self.statistics.waited += 1
         if (source := content.source) is None:
-            source = await self._patiently(content, stream, partial(self._source, content), direct=direct)
+            source = await self._retries.read(content, stream, partial(self._source, content), direct=direct)
             found = self._short.find(content, offset, end)  # it may have come with the ticket
         if not stream.window and (found := found or await self._short.read(content, source, offset, end)):
             return found
         assemble = partial(self._assemble, content, source, stream, offset, end)
-        return await self._patiently(content, stream, assemble, direct=direct)
+        return await self._retries.read(content, stream, assemble, direct=direct)
 
     # ------------------------------------------------------------------ a read
 
@@ -264,11 +254,6 @@ class ContentReader:
         if slot is None or not slot.holds(content.segments(index, start, end)):
             return None
         return self._touch(content, slot, start, end)
-
-    def _patiently(
-        self, content: Content, stream: Stream, attempt: Callable[[], Awaitable[T]], *, direct: bool
-    ) -> Awaitable[T]:
-        return self._patience.read(content.outage, stream, attempt, content.reference.version_id.hex(), direct=direct)
 
     async def _assemble(self, content: Content, source: Source, stream: Stream, start: int, end: int) -> memoryview:
         """One attempt. A home that hangs may take all of it, one way after the other, and is waited for like one that
@@ -302,7 +287,7 @@ class ContentReader:
                 if slot.absent(needed):
                     span = content.readahead.demand(stream, start, end, step_of(source))
                     in_order = stream.proven >= RUN_BYTES
-                    self._fetches.launch(content, source, slot, index, span, ahead=False, in_turn=in_order)
+                    self._fetches.launch(content, source, slot, span, ahead=False, in_turn=in_order)
                 self._fetches.fetch_ahead(content)
                 await self._fetches.wait_for(slot, needed)
             self._fetches.fetch_ahead(content)
@@ -327,7 +312,7 @@ class ContentReader:
         """Open it once, however many wait for it. Raises: CollectiveError."""
         while content.source is None:
             self._fetches.check_open()
-            opening = content.opening = content.opening or self._start(self._open(content))
+            opening = content.opening = content.opening or self._tasks.start(self._open(content))
             await asyncio.wait([opening])
             if not opening.cancelled() and (error := opening.result()) is not None:
                 raise error.bare()
@@ -360,12 +345,6 @@ class ContentReader:
         content.use(source)
         if size_bytes := source.at_hand_bytes:
             self._short.fetch_beginning(content, source, min(size_bytes, MOST_SHORT_BYTES))
-
-    def _start(self, work: Coroutine[object, object, T]) -> asyncio.Task[T]:
-        task = self._group.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
 
 async def _read_edge(content: Content, source: Source) -> None:
