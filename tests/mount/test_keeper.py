@@ -26,7 +26,7 @@ async def test_a_lost_announcer_is_told_and_the_counter_asked_instead(
     cache.add(names.get(ino), asyncio.get_running_loop().time(), ROOT_INO, b"film")
     notes: list[Stale] = []
     following = asyncio.create_task(
-        cache_invalidation.follow_changes(names, cache, notes.append, announced_once(), observer)  # type: ignore[arg-type]
+        cache_invalidation.Invalidator(cache, notes.append, observer).follow_changes(names, announced_once())  # type: ignore[arg-type]
     )
     await until(lambda: observer.named("mount.changes_lost"))  # type: ignore[attr-defined]
     names.remove(b"film")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 
 from collective.core.observe import Observer
 from collective.core.tasks import finish
@@ -23,87 +24,83 @@ THREADS = ThreadPoolExecutor(8, "kernel-notes")
 so notes have their own."""
 
 
-async def follow_changes(
-    names: Names,
-    kernel_cache: KernelCache,
-    note: Callable[[Stale], None],
-    changes: AsyncIterator[object] | None,
-    observer: Observer,
-    changed: Callable[[], None] = lambda: None,
-) -> None:
-    """Runs until cancelled. `note` takes one thing back; it is called in a thread because it may wait for the kernel.
+@dataclass
+class Invalidator:
+    """`note` makes the kernel forget one thing; it is called in a thread because it may wait for the kernel.
 
-    `changes` yields whenever the counter may have grown; without it, and once it ended or failed, the counter is
-    asked twice a second. `changed` is called before anything is compared. Nothing that goes wrong here ends the mount:
-    what the kernel has cached runs out by itself. Cancelled while a note is on its way, this waits for it.
+    Nothing that goes wrong here ends the mount: what the kernel has cached runs out by itself. A call that is cancelled
+    while a note is on its way waits for it.
     """
-    seen = names.change_counter()
-    clock = asyncio.get_running_loop().time
-    while True:
-        try:
-            async for _ in changes or _regularly():
-                counter = names.change_counter()
-                if counter != seen:
-                    seen = counter
-                    changed()
-                    owed: float | None = 0.0
-                    while owed is not None:  # twice at most, unless more was cached meanwhile
-                        began = clock()
-                        await _take_back(kernel_cache, note, kernel_cache.stale(began))
-                        owed = kernel_cache.owed_in(clock())
-                        await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
-        except Exception as failure:
-            observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
-        changes = None
 
+    kernel_cache: KernelCache
+    note: Callable[[Stale], None]
+    observer: Observer
+    on_change: Callable[[], None] = lambda: None  # called before anything is compared
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
-async def follow_open_files(
-    stale_pages: Callable[[], Iterable[Stale | None]],
-    kernel_cache: KernelCache,
-    note: Callable[[Stale], None],
-    changed: asyncio.Event,
-    observer: Observer,
-) -> None:
-    """As `follow_changes`, for the pages of open files. A torrent client has thousands, so this has its own pace."""
-    while await changed.wait():
-        changed.clear()
-        try:
-            compared = await _take_back(kernel_cache, note, stale_pages())
-            await asyncio.sleep(compared * REST_PER_OPEN_FILE_SECONDS)
-        except Exception as failure:
-            observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
+    async def follow_changes(self, names: Names, changes: AsyncIterator[object] | None) -> None:
+        """Runs until cancelled. `changes` yields whenever the counter may have grown; without it, and once it ended or
+        failed, the counter is asked twice a second."""
+        seen = names.change_counter()
+        clock = asyncio.get_running_loop().time
+        while True:
+            try:
+                async for _ in changes or _regularly():
+                    counter = names.change_counter()
+                    if counter != seen:
+                        seen = counter
+                        self.on_change()
+                        self._changed.set()
+                        owed: float | None = 0.0
+                        while owed is not None:  # twice at most, unless more was cached meanwhile
+                            began = clock()
+                            await self._invalidate_stale(self.kernel_cache.stale(began))
+                            owed = self.kernel_cache.owed_in(clock())
+                            await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
+            except Exception as failure:
+                self.observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
+            changes = None
 
+    async def follow_open_files(self, stale_pages: Callable[[], Iterable[Stale | None]]) -> None:
+        """Runs beside `follow_changes`, for the pages of open files. A torrent client has thousands, so this has its
+        own pace."""
+        while await self._changed.wait():
+            self._changed.clear()
+            try:
+                compared = await self._invalidate_stale(stale_pages())
+                await asyncio.sleep(compared * REST_PER_OPEN_FILE_SECONDS)
+            except Exception as failure:
+                self.observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
 
-async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], found: Iterable[Stale | None]) -> int:
-    """Returns how many were compared."""
-    batch: list[Stale] = []
-    compared = 0
-    for compared, stale in enumerate(found, start=1):
-        if stale is not None:
-            batch.append(stale)
-        if compared % COMPARISONS_PER_BATCH == 0:
-            await take_back(kernel_cache, note, *batch)
-            batch = []
-        elif compared % COMPARISONS_PER_TURN == 0:
+    async def _invalidate_stale(self, found: Iterable[Stale | None]) -> int:
+        """Returns how many were compared."""
+        batch: list[Stale] = []
+        compared = 0
+        for compared, stale in enumerate(found, start=1):
+            if stale is not None:
+                batch.append(stale)
+            if compared % COMPARISONS_PER_BATCH == 0:
+                await self.invalidate(*batch)
+                batch = []
+            elif compared % COMPARISONS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        await self.invalidate(*batch)
+        return compared
+
+    async def invalidate(self, *batch: Stale) -> None:
+        """Have the kernel forget these; it has when this returns."""
+
+        def send() -> None:
+            for stale in batch:
+                self.note(stale)
+
+        if not batch:
             await asyncio.sleep(0)
-    await take_back(kernel_cache, note, *batch)
-    return compared
-
-
-async def take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], *batch: Stale) -> None:
-    """Have the kernel forget these; it has when this returns. Cancelled meanwhile, this waits for it."""
-
-    def send() -> None:
-        for stale in batch:
-            note(stale)
-
-    if not batch:
-        await asyncio.sleep(0)
-        return
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    await finish(loop.run_in_executor(THREADS, send))
-    kernel_cache.taken_back(batch, began)
+            return
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        await finish(loop.run_in_executor(THREADS, send))
+        self.kernel_cache.taken_back(batch, began)
 
 
 async def _regularly() -> AsyncIterator[None]:

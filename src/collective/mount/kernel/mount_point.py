@@ -22,12 +22,12 @@ import subprocess
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused, Unreachable
 
 MOUNT_KIND = "fuse.collective"
 MOUNT_TABLE = Path("/proc/self/mountinfo")
+LOCKS = Path("/proc/locks")
 BACKING_DEVICES = Path("/sys/class/bdi")
 CONNECTIONS = Path("/sys/fs/fuse/connections")
 REQUESTS = 128  # of the kernel's read-ahead and write-back, under way at once
@@ -68,6 +68,15 @@ class MountEntry:
     def device_number(self) -> int:
         """As `st_dev` has it."""
         return os.makedev(*map(int, self.device.split(":")))
+
+    def is_locked(self, ino: int) -> bool:
+        """Whether a program of this machine, or of this container, has locked a file of the mount. The kernel keeps the
+        locks of flock(2) and fcntl(2) itself. Source: proc(5), /proc/locks."""
+        major, minor = map(int, self.device.split(":"))
+        try:
+            return f" {major:02x}:{minor:02x}:{ino} " in LOCKS.read_text()
+        except OSError:
+            return False
 
 
 def find_mount(directory: Path, table: Path = MOUNT_TABLE) -> MountEntry | None:
@@ -190,9 +199,7 @@ class Mountpoint:
     def __enter__(self) -> Mountpoint:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._was_hidden:
             self.hide()
         os.close(self._descriptor)

@@ -18,22 +18,22 @@ import contextlib
 import errno
 import logging
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any
+from pathlib import Path
 
 import pyfuse3
 import pyfuse3.asyncio
 
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
+from collective.core.tasks import run_all
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache, Stale
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
-from collective.mount.kernel.cache_invalidation import follow_changes, follow_open_files, take_back
-from collective.mount.kernel.file_locks import FileLocks
+from collective.mount.kernel.cache_invalidation import Invalidator
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
 from collective.mount.kernel.mount_point import (
@@ -62,7 +62,7 @@ async def run_mount(
     observer: Observer = SILENT,
     *,
     writer: Writer | None = None,
-    on_ready: Callable[[], None] | None = None,
+    on_ready: Callable[[], None] = lambda: None,
     reader: ContentReader | None = None,
 ) -> None:
     """Mount and serve until unmounted from outside (returns) or cancelled (unmounts, then raises CancelledError).
@@ -84,9 +84,8 @@ async def run_mount(
             else:
                 files = OpenFiles(names, reader, preparation=library.preparation)
                 kernel_cache = KernelCache(names, settings.names_timeout_seconds)
-            note = partial(_note, names.root().ino, observer)
-            locks = FileLocks()
-            files.is_locked, files.take_back = locks.has, partial(take_back, kernel_cache, note)
+            invalidator = Invalidator(kernel_cache, partial(_note, names.root().ino, observer), observer)
+            files.take_back = invalidator.invalidate
             now = asyncio.get_running_loop().time
             file_system = FileSystem(names, files, kernel_cache, now, library.space, changes)
             operations = Operations(file_system, settings, observer)
@@ -98,40 +97,22 @@ async def run_mount(
             PYFUSE3_LOG.addHandler(refusals)
             preallocation = Preallocation(operations.preallocate)
             own: list[OwnHandler] = [preallocation, operations.direct_io]
-            if writing is not None:  # a read-only mount ends all flushes with its answer to the first
-                own.append(NoFlush())
+            if writing is not None:
+                invalidator.on_change = writing.refresh
+                own.append(NoFlush())  # a read-only mount ends all flushes with its answer to the first
             with in_new_session(*own):
                 _mount(operations, watch, mountpoint, settings, read_only=writing is None)
             if not preallocation.works:
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
-                keeping = _keep_caches(library, writing, files, kernel_cache, note, observer)
-                await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
+                async with _serving(library, reader, files, invalidator, observer) as serving:
+                    await _configure(mountpoint.directory, reader, files, settings, observer)
+                    on_ready()
+                    await asyncio.wait({serving})
             finally:
                 watch.close()
                 await preallocation.finish()
                 pyfuse3.close(unmount=True)
-
-
-async def _keep_caches(
-    library: Library,
-    writer: Writer | None,
-    files: OpenFiles,
-    kernel_cache: KernelCache,
-    note: Callable[[Stale], None],
-    observer: Observer,
-) -> None:
-    """Take back what the kernel has cached of files that change, until cancelled."""
-    has_changed = asyncio.Event()
-
-    def changed() -> None:
-        if writer is not None:
-            writer.refresh()
-        has_changed.set()
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(follow_open_files(files.stale, kernel_cache, note, has_changed, observer))
-        await follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
 
 
 class _Refusals(logging.Handler):
@@ -172,34 +153,33 @@ def _mount(
     mountpoint.hide()
 
 
-async def _serve(
-    reader: ContentReader,
-    files: OpenFiles,
-    mountpoint: Mountpoint,
-    settings: MountSettings,
-    observer: Observer,
-    keeping: Coroutine[Any, Any, None],
-    locks: FileLocks,
-    on_ready: Callable[[], None] | None,
+async def _configure(
+    directory: Path, reader: ContentReader, files: OpenFiles, settings: MountSettings, observer: Observer
 ) -> None:
-    serving = asyncio.ensure_future(pyfuse3.main(min_tasks=IDLE_WORKERS, max_tasks=MAXIMUM_WORKERS))
-    keeper = asyncio.ensure_future(keeping)
+    """Wait until the mount answers, and raise the kernel's limits for it. Raises: Unreachable."""
     try:
-        try:
-            await asyncio.to_thread(os.stat, mountpoint.directory)
-        except OSError as error:
-            raise Unreachable(f"{mountpoint.directory} is mounted but does not answer: {error.strerror}") from None
-        problem = raise_read_ahead(mountpoint.directory, settings.kernel_read_ahead_bytes)
-        entry = find_mount(mountpoint.directory)
-        requests = DEFAULT_REQUESTS
-        if entry is not None:
-            requests = raise_request_limit(entry.device)
-            locks.mounted(entry.device)
-        reader.allow_waiting(requests)
-        observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=requests, reason=problem)
-        if on_ready is not None:
-            on_ready()
-        await asyncio.wait({serving})
+        await asyncio.to_thread(os.stat, directory)
+    except OSError as error:
+        raise Unreachable(f"{directory} is mounted but does not answer: {error.strerror}") from None
+    problem = raise_read_ahead(directory, settings.kernel_read_ahead_bytes)
+    requests = DEFAULT_REQUESTS
+    if (entry := find_mount(directory)) is not None:
+        requests = raise_request_limit(entry.device)
+        files.is_locked = entry.is_locked
+    reader.allow_waiting(requests)
+    observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=requests, reason=problem)
+
+
+@contextlib.asynccontextmanager
+async def _serving(
+    library: Library, reader: ContentReader, files: OpenFiles, invalidator: Invalidator, observer: Observer
+) -> AsyncIterator[asyncio.Task[None]]:
+    """Answer requests while the block lasts, in a task that ends early when the folder is unmounted."""
+    serving = asyncio.ensure_future(pyfuse3.main(min_tasks=IDLE_WORKERS, max_tasks=MAXIMUM_WORKERS))
+    following = invalidator.follow_changes(library.names, library.changes), invalidator.follow_open_files(files.stale)
+    keeper = asyncio.create_task(run_all(following))
+    try:
+        yield serving
     finally:
         keeper.cancel()
         await reader.shut()  # first: a note to the kernel may wait for a read, and that for a home that is away
