@@ -91,7 +91,7 @@ async def test_a_prefetched_ticket_does_not_put_a_failed_holder_first(world: Wor
     fetcher, world.ahead = world.fetcher(), {"alice"}
     fetcher.backed_off[alice.domain] = math.inf
     source = fetcher.open_at_once(world.reference())
-    assert source._holders.best(fetcher.clock.monotonic()).domain == bob.domain
+    assert source._holders.best().domain == bob.domain
     await fetcher.close()
 
 

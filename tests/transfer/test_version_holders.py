@@ -24,8 +24,8 @@ def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None
     reader, clock = SimpleNamespace(holders=holders, partial_holders=lambda *version: []), ManualClock()
     reference, anything = SimpleNamespace(store_id=b"store", version_id=b"version"), cast(Any, None)
     one = VersionHolders(cast(Any, reference), Fetcher(cast(Any, reader), anything, anything, "alice", clock, anything))
-    best = one.best(clock.monotonic())
+    best = one.best()
     assert best is not None
     is_broken = True
     clock.advance(2 * ORDER_SECONDS)
-    assert one.best(clock.monotonic()) is best
+    assert one.best() is best

@@ -67,7 +67,7 @@ READ_PART = 4  # who got a quarter of a file reads it; media servers look at the
 class _Answer(NamedTuple):
     """What a holder sent of a chunk, not verified: the hash list, if it was asked for, and encrypted segments."""
 
-    holder: Holder
+    domain: str
     hashes: bytes
     encrypted: memoryview
 
@@ -108,7 +108,7 @@ class Fetcher:
         self._asking.append(asyncio.create_task(asking))
         return self._asking[-1]
 
-    def report_damage(self, holder: Holder, chunk: KnownChunk) -> None:
+    def _report_damage(self, holder: Holder, chunk: KnownChunk) -> None:
         """Have the holder check a chunk that did not verify, in the background: it replaces a broken one. Once, unless
         the call fails or the chunk was broken."""
 
@@ -128,9 +128,12 @@ class Fetcher:
         self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
         self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
 
-    def failed(self, holder: Holder, error: CollectiveError) -> None:
+    def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None = None) -> None:
+        """A call to a holder failed, or its bytes of `chunk` did not verify."""
         self.absences.failed(holder.domain, error)
         self.back_off(holder, error.message)
+        if chunk is not None and isinstance(error, Corrupt):
+            self._report_damage(holder, chunk)
 
     def rate_of(self, domain: str) -> LineRate | None:
         """What the line to this member carries, if it is far. A near one that is slow has a busy processor or disk."""
@@ -252,9 +255,8 @@ class VersionSource:
 
     def prepare_with(self, ahead: TicketAhead) -> None:
         """As `prepare`, without waiting. Most files are only looked at, so other holders are not asked yet."""
-        holder = self._holders.of(ahead.issuer)
-        self._learn(holder, holder.use(ahead.ticket), ahead.encrypted)
-        self._holders.use(holder)
+        self._holders.begin_with(ahead.issuer, ahead.ticket)
+        self._learn(ahead.issuer, ahead.ticket, ahead.encrypted)
 
     async def wait_for_holder(self) -> bool:
         """Give a holder that refused a ticket a moment to get the entry that it may lack; whether to ask again."""
@@ -279,14 +281,14 @@ class VersionSource:
             self._fetcher.failed(holder, error)
         else:
             self._fetcher.rate_of(holder.domain)  # before the first bytes are asked for
-            self._learn(holder, opened, opened.sealed)
+            self._learn(holder.domain, opened, opened.sealed)
             opened.sealed = b""
 
-    def _learn(self, holder: Holder, opened: control_pb2.OpenVersionReply, encrypted: bytes) -> None:
+    def _learn(self, domain: str, opened: control_pb2.OpenVersionReply, encrypted: bytes) -> None:
         """Keep what came with a ticket."""
         self._pages.learn(opened)
         if encrypted and (chunk := self._pages.chunk(0)) is not None:
-            self._beginning = _Answer(holder, opened.hashes, memoryview(encrypted))
+            self._beginning = _Answer(domain, opened.hashes, memoryview(encrypted))
             is_whole = len(encrypted) >= encrypted_size(chunk.size_bytes)
             segments = len(encrypted) // ENCRYPTED_SEGMENT_BYTES
             self.at_hand_bytes = chunk.size_bytes if is_whole else segments * SEGMENT_BYTES
@@ -337,7 +339,7 @@ class VersionSource:
 
     @property
     def distant_home(self) -> str | None:
-        holder = self._holders.best(self._fetcher.clock.monotonic()) if self._fetcher.rates else None
+        holder = self._holders.best() if self._fetcher.rates else None
         return holder.domain if holder is not None and holder.domain in self._fetcher.rates else None
 
     @property
@@ -349,25 +351,24 @@ class VersionSource:
     def first_ahead_bytes(self) -> int:
         if self.layout.size_bytes <= LARGE_FILE_BYTES:
             return 0  # without a look at its holders
-        holder = self._holders.best(self._fetcher.clock.monotonic())
+        holder = self._holders.best()
         return FIRST_AHEAD_BYTES if holder is not None and self._is_distant_film(holder) else 0
 
     def _read_beginning(self, chunk: KnownChunk, first: int, out: memoryview) -> bool:
         """Fill `out` with what came with the ticket, if that reaches so far; once, since the reader caches it."""
         if self._beginning is None or chunk.index or first or len(out) > self.at_hand_bytes:
             return False
-        holder, hashes, encrypted = self._beginning
+        domain, hashes, encrypted = self._beginning
         self._beginning, self.at_hand_bytes = None, 0
         encrypted = encrypted[: encrypted_size(len(out))]
         try:
             chunk.decrypt(hashes, 0, encrypted, out)
         except Corrupt as error:
-            self._fetcher.failed(holder, error)
-            self._fetcher.report_damage(holder, chunk)
+            self._fetcher.failed(self._holders.of(domain), error, chunk)
             return False
         if self._cached is not None:
             self._cached.keep(chunk, 0, encrypted)
-        self._count(holder, len(out))
+        self._count(domain, len(out))
         return True
 
     def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> asyncio.Future[bool] | None:
@@ -393,7 +394,7 @@ class VersionSource:
         return asked is not None and await asked
 
     def _ask_short(self, chunk: KnownChunk, first: int, out: memoryview) -> asyncio.Future[bool] | None:
-        if (holder := self._holders.best(self._fetcher.clock.monotonic())) is None:
+        if (holder := self._holders.best()) is None:
             return None
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         return self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
@@ -458,18 +459,15 @@ class VersionSource:
             await self._from_holders(chunk, first, out)
 
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
+        """Ask one holder after the other, and the next one early while those that were asked are silent."""
         waiting, read = self._holders.all(), partial(self._read, chunk, first, len(out))
         running: dict[asyncio.Task[tuple[_Answer, mmap.mmap]], Holder] = {}
-        reasons: list[str] = []
-        lacks: list[bool] = []  # of each that failed: whether it does not have the bytes, or has them broken
+        failures: dict[str, CollectiveError] = {}  # by member
         are_silent = False  # those that are running
 
         def failed(holder: Holder, error: CollectiveError) -> None:
-            self._fetcher.failed(holder, error.bare())  # else its frames keep the reader's memory
-            reasons.append(f"{holder.domain}: {error.message}")
-            lacks.append(isinstance(error, Corrupt | NotFound))
-            if isinstance(error, Corrupt):
-                self._fetcher.report_damage(holder, chunk)
+            failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
+            self._fetcher.failed(holder, error, chunk)
 
         try:
             while waiting or running:
@@ -497,17 +495,23 @@ class VersionSource:
             for task in running:
                 task.cancel()
         self._check_right()
+        raise self._read_error(failures)
+
+    def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
+        """What a reader gets when all holders have failed."""
+        reasons = [f"{domain}: {error.message}" for domain, error in failures.items()]
+        lacks = [isinstance(error, Corrupt | NotFound) for error in failures.values()]
         message = f"no holder gave the bytes: {'; '.join(reasons) or 'no member holds them'}"
         whole = self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id)
         if lacks and all(lacks):  # no member is away that might have it
             if any(self._holders.of(domain).opened is None for domain in whole):  # it gave no ticket
-                raise Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
-            raise Corrupt(message)
+                return Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
+            return Corrupt(message)
         away_seconds = self._away_seconds(reasons)
         if any(lacks) and not whole:
             away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long
             message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
-        raise Unreachable(message, away_seconds=away_seconds)
+        return Unreachable(message, away_seconds=away_seconds)
 
     def _away_seconds(self, reasons: list[str]) -> float:
         """For how long the holders have been away that failed for these reasons."""
@@ -548,30 +552,30 @@ class VersionSource:
         except CollectiveError:
             fetcher.memory.give_back(buffer)
             raise
-        return _Answer(holder, *found), buffer
+        return _Answer(holder.domain, *found), buffer
 
     async def _accept(self, answer: _Answer, buffer: mmap.mmap, chunk: KnownChunk, first: int, out: memoryview) -> None:
         """Verify the bytes, decrypt them into `out`, and count them. Raises: Corrupt."""
-        holder, hashes, encrypted = answer
+        domain, hashes, encrypted = answer
         give_back, is_kept = partial(self._fetcher.memory.give_back, buffer), False
         try:
             if len(out) <= SMALL_SEGMENTS * SEGMENT_BYTES:
                 chunk.decrypt(hashes, first, encrypted, out)  # in less time than a thread is woken
             else:  # both buffers are others' once this call was cancelled
                 await finish_in_thread(partial(chunk.decrypt, hashes, first, encrypted, out))
-            self._count(holder, len(out))
-            self._fetcher.absences.answered(holder.domain)
-            if self._cached is not None and holder.domain != self._fetcher.own_domain:
+            self._count(domain, len(out))
+            self._fetcher.absences.answered(domain)
+            if self._cached is not None and domain != self._fetcher.own_domain:
                 is_kept = True
                 self._cached.keep(chunk, first, encrypted, give_back)
         finally:
             if not is_kept:
                 give_back()
 
-    def _count(self, holder: Holder | None, size_bytes: int) -> None:
-        """Note what was read; `holder` None: from the disk cache."""
-        if holder is not None:
-            self._fetcher.served[holder.domain] += size_bytes
+    def _count(self, domain: str | None, size_bytes: int) -> None:
+        """Note what was read from a member; None: from the disk cache."""
+        if domain is not None:
+            self._fetcher.served[domain] += size_bytes
         self._unreported_bytes += size_bytes
         if self._unreported_bytes * READ_PART >= self._reference.size_bytes:
             self._unreported_bytes = 0

@@ -11,6 +11,7 @@ from collective.core.errors import CollectiveError
 from collective.transfer.content.holder import Holder, VersionFacts
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.connection_pool import ConnectionPool
+from collective.wire import control_pb2
 
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
 
@@ -33,7 +34,9 @@ class VersionHolders:
         self._version = reference.store_id, reference.version_id
         self._fetcher = fetcher
         self._known: dict[str, Holder] = {}
-        self._best: tuple[float, Holder | None] = (float("-inf"), None)  # when it was looked up
+        self._prefetched: dict[str, control_pb2.OpenVersionReply] = {}  # tickets of members that are not in `_known`
+        self._best = ""
+        self._ordered_at = float("-inf")
 
     def all(self) -> list[Holder]:
         """The best first. Looked up each time, since copies come and go."""
@@ -47,31 +50,35 @@ class VersionHolders:
                 holder.domain != self._fetcher.own_domain,
             ),
         )
-        self._best = (now, ordered[0] if ordered else None)
+        self._ordered_at, self._best = now, ordered[0].domain if ordered else ""
         return ordered
 
-    def best(self, now: float) -> Holder | None:
+    def best(self) -> Holder | None:
         """For short reads and what is fetched ahead: the best one, looked up now and then. While the database cannot be
         read it stays the same."""
-        if now - self._best[0] > ORDER_SECONDS:
-            self._best = now, self._best[1]
+        if (now := self._fetcher.clock.monotonic()) - self._ordered_at > ORDER_SECONDS:
+            self._ordered_at = now
             with contextlib.suppress(CollectiveError):
                 self.all()
-        return self._best[1]
+        return self.of(self._best) if self._best else None
 
     def of(self, domain: str) -> Holder:
         """That member, as this reader knows it."""
         if domain not in self._known:
             fetcher = self._fetcher
             self._known[domain] = Holder(domain, *self._version, fetcher.provider, fetcher.connections, fetcher.clock)
+            if domain in self._prefetched:
+                self._known[domain].use(self._prefetched.pop(domain))
         return self._known[domain]
 
-    def use(self, holder: Holder) -> None:
-        """Take this one for the best without looking it up, unless it failed lately."""
+    def begin_with(self, domain: str, ticket: control_pb2.OpenVersionReply) -> None:
+        """Take the issuer of a prefetched ticket for the best, unless it failed lately. Its `Holder` is made when it is
+        needed: of most files no more is read than came with the ticket."""
+        self._prefetched[domain] = ticket
         now = self._fetcher.clock.monotonic()
-        if self._fetcher.backed_off.get(holder.domain, 0.0) <= now:
-            self._best = now, holder
+        if self._fetcher.backed_off.get(domain, 0.0) <= now:
+            self._ordered_at, self._best = now, domain
 
     def domains(self) -> list[str]:
         """Of all that were known so far."""
-        return list(self._known)
+        return [*self._known, *self._prefetched]
