@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from collective.cli.mounts import umount
-from collective.core.errors import Misconfigured, NotFound, Unreachable
+from collective.core.errors import Conflict, Misconfigured, NotFound, Unreachable
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.mount.mounting import _plain_lines
 from collective.daemon.mount.mounting import unmount as unmount_library
@@ -235,6 +235,19 @@ def test_a_directory_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
 
 def test_nothing_mounted_to_take_away(tmp_path: Path) -> None:
     with pytest.raises(NotFound, match="no library is mounted"):
+        unmount(tmp_path)
+
+
+def test_a_busy_mount_is_recognised_in_any_language(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("umount", "fusermount3"):
+        (tmp_path / name).write_text(
+            '#!/bin/sh\nexec >&2\n[ "$LC_ALL" = C ] && echo target is busy || echo das Ziel wird benutzt\nexit 32\n'
+        )
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("LC_ALL", "de_DE.UTF-8")
+    monkeypatch.setattr(subject, "find_mount", lambda path: subject.MountEntry(path, "0:1", subject.MOUNT_KIND, ""))
+    with pytest.raises(Conflict, match="is in use"):
         unmount(tmp_path)
 
 

@@ -286,8 +286,11 @@ def _run_unmount(directory: Path, *, lazy: bool) -> str:
     command = ["fusermount3", "-uz" if lazy else "-u", "--", str(directory)]
     if os.geteuid() == 0:
         command = ["umount", *(["-l"] if lazy else []), "--", str(directory)]
+    english = {**os.environ, "LC_ALL": "C"}  # only the message says that a mount is busy
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
+        done = subprocess.run(
+            command, capture_output=True, text=True, env=english, timeout=COMMAND_SECONDS, check=False
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error)
     return "" if done.returncode == 0 else (done.stderr.strip() or f"{command[0]} answered {done.returncode}")
