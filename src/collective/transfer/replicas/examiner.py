@@ -103,7 +103,7 @@ class Examiner:
     _busy: dict[tuple[str, str], asyncio.Task[None]] = field(default_factory=dict)
 
     async def tick(self, now: float) -> None:
-        """Set to work what is due, `now` in monotonic seconds. Returns before it is done."""
+        """Start the questions that are due, `now` in monotonic seconds. Returns before it is done."""
         if self._known != (joined := self.catalog.reader.counters().joined):
             await self._begin_examining()
             self._known = joined

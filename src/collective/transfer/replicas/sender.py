@@ -91,9 +91,10 @@ def _backoff(rounds_waiting: int = 0) -> Backoff:
 
 
 @dataclass
-class _Progress:
-    """How far one worker came in a member's list; times in monotonic seconds."""
+class _Worker:
+    """A worker's position in a member's list, and its retries; times in monotonic seconds."""
 
+    member: str
     small: bool  # whether it sends the small versions
     after: int = 0
     begun_at: float = 0.0
@@ -120,7 +121,7 @@ class _Progress:
             )
             self.after, self.begun_at, self.has_recovered = 0, now, False
 
-    def put_off(self, number: int, now: float) -> None:
+    def postpone(self, number: int, now: float) -> None:
         pause = self.pauses.setdefault(number, _backoff(len(self.pauses) // self.per_round))
         pause.begin(now)
         heapq.heappush(self.waiting, (pause.until, number))
@@ -147,7 +148,7 @@ class ReplicaSender:
     awaited: asyncio.Event = field(default_factory=asyncio.Event)  # set while a program waits for a second copy
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
-    _progress: dict[tuple[str, bool], _Progress] = field(default_factory=dict)  # by member, and whether of small ones
+    _workers: dict[tuple[str, bool], _Worker] = field(default_factory=dict)  # by member, and whether of small ones
     _busy: dict[tuple[str, bool], asyncio.Task[None]] = field(default_factory=dict)
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
@@ -155,17 +156,17 @@ class ReplicaSender:
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
     """By the number of a single copy: when its first attempt began, or its chunks were last listed (monotonic)."""
     _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
-    _pushing: int = 0  # chunks are on their way on so many connections
+    pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
-        """Set the workers to work that rest, `now` in monotonic seconds. Returns before they are done."""
+        """Start the idle workers, `now` in monotonic seconds. Returns before they are done."""
         lacking = holdings.members_lacking_copies(self.catalog.writer)
         for member in self.reasons.keys() - set(lacking):
             del self.reasons[member]
         for key in [(member, small) for member in lacking for small in (True, False)]:
-            progress = self._progress.setdefault(key, _Progress(small=key[1]))
-            if key not in self._busy and progress.silence.is_over(now, key[0] in self.present):
-                self._busy[key] = asyncio.get_running_loop().create_task(self._work(key, progress), name="copies")
+            worker = self._workers.setdefault(key, _Worker(*key))
+            if key not in self._busy and worker.silence.is_over(now, worker.member in self.present):
+                self._busy[key] = asyncio.create_task(self._work(worker), name="copies")
 
     def refusing(self) -> set[str]:
         """Members that take no copies. One whose database's disk is full cannot say so in its member record."""
@@ -181,26 +182,26 @@ class ReplicaSender:
         """Stop what is under way; it goes on where it was at the next start."""
         await end_all(list(self._busy.values()))
 
-    async def _work(self, key: tuple[str, bool], progress: _Progress) -> None:
+    async def _work(self, worker: _Worker) -> None:
         """Go on in a member's list to its end."""
-        member, small = key
+        member, small = worker.member, worker.small
         try:
-            progress.restart_if_due(self.catalog.clock.monotonic())
-            rounds = [self._go_on(member, progress) for _ in range(ROUNDS_AT_ONCE if small else 1)]
+            worker.restart_if_due(self.catalog.clock.monotonic())
+            rounds = [self._send_rounds(worker) for _ in range(ROUNDS_AT_ONCE if small else 1)]
             # one that fails cancels no other: what that has taken from the list is not forgotten
             ends = await asyncio.gather(*rounds, return_exceptions=True)
             if failure := next((end for end in ends if end is not None), None):
                 raise failure
             other = member, not small
-            if not (progress.waiting or other in self._busy or self._progress[other].waiting):
+            if not (worker.waiting or other in self._busy or self._workers[other].waiting):
                 await self._finish(member)
         except Exception as error:
             reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
-            progress.silence.begin(self.catalog.clock.monotonic())
+            worker.silence.begin(self.catalog.clock.monotonic())
             self._failed(member, reason)
         finally:
-            del self._busy[key]
-            progress.bytes_per_second = min(progress.bytes_per_second, RESTED_BYTES_PER_SECOND)
+            del self._busy[member, small]
+            worker.bytes_per_second = min(worker.bytes_per_second, RESTED_BYTES_PER_SECOND)
 
     async def _finish(self, member: str) -> None:
         """All that can be sent to a member was sent: nothing fails, and no withdrawal cuts a transfer short."""
@@ -226,59 +227,59 @@ class ReplicaSender:
                     await self.coordinators.call(member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
                 asked.update(copy.missing.number for copy in copies)
 
-    async def _go_on(self, member: str, progress: _Progress) -> None:
+    async def _send_rounds(self, worker: _Worker) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
         while True:
-            async with progress.gate:
-                if progress.small:
-                    await self._gather(member, progress)
-                found = await asyncio.to_thread(self._next, member, progress)
+            async with worker.gate:
+                if worker.small:
+                    await self._gather(worker)
+                found = await asyncio.to_thread(self._next, worker)
             if not found:
                 return
             try:
-                for together in _together(self._readable(member, found, partial(self._put_off, member, progress))):
-                    if await self._deliver(member, progress, together):
-                        progress.silence.reset()
+                for together in _together(self._readable(worker.member, found, partial(self._postpone, worker))):
+                    if await self._deliver(worker, together):
+                        worker.silence.reset()
             except Exception:
                 for missing in found:  # first, when the member answers
-                    heapq.heappush(progress.waiting, (self.catalog.clock.monotonic(), missing.number))
+                    heapq.heappush(worker.waiting, (self.catalog.clock.monotonic(), missing.number))
                 raise
 
-    async def _gather(self, member: str, progress: _Progress) -> None:
+    async def _gather(self, worker: _Worker) -> None:
         """Wait for more small versions where the list ends with fewer than a round takes, and more are likely."""
         waiting, _ = await asyncio.to_thread(
-            holdings.missing_copies, self.catalog.writer, member, progress.after, COPIES_PER_CALL, 0, SMALL_BYTES
+            holdings.missing_copies, self.catalog.writer, worker.member, worker.after, COPIES_PER_CALL, 0, SMALL_BYTES
         )
         if not 0 < len(waiting) < COPIES_PER_CALL:
             return
         if len(waiting) >= MANY_COPIES:
             await asyncio.sleep(GATHER_SECONDS)
-        elif seconds := progress.rounds.wait_seconds(self.catalog.clock.monotonic()):
+        elif seconds := worker.rounds.wait_seconds(self.catalog.clock.monotonic()):
             await is_set_within(self.awaited, seconds)
-        progress.rounds.take(self.catalog.clock.monotonic())
+        worker.rounds.take(self.catalog.clock.monotonic())
 
-    def _next(self, member: str, progress: _Progress) -> list[MissingCopy]:
+    def _next(self, worker: _Worker) -> list[MissingCopy]:
         """What is offered again, else what follows in the list; none at its end."""
-        if progress.retries >= RETRIES_IN_A_ROW and (found := self._following(member, progress)):
+        if worker.retries >= RETRIES_IN_A_ROW and (found := self._following(worker)):
             return found
-        while due := progress.take_due(self.catalog.clock.monotonic()):
-            found = missing_copies_numbered(self.catalog.writer, member, due)
+        while due := worker.take_due(self.catalog.clock.monotonic()):
+            found = missing_copies_numbered(self.catalog.writer, worker.member, due)
             for number in set(due) - {missing.number for missing in found}:
-                progress.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
+                worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
             if found:
-                progress.retries += 1
+                worker.retries += 1
                 return found
-        return self._following(member, progress)
+        return self._following(worker)
 
-    def _following(self, member: str, progress: _Progress) -> list[MissingCopy]:
+    def _following(self, worker: _Worker) -> list[MissingCopy]:
         """The next versions of the list that wait for no retry."""
-        progress.retries = 0
-        least, greatest = (0, SMALL_BYTES) if progress.small else (SMALL_BYTES + 1, None)
+        worker.retries = 0
+        least, greatest = (0, SMALL_BYTES) if worker.small else (SMALL_BYTES + 1, None)
         while True:
-            found, progress.after = holdings.missing_copies(
-                self.catalog.writer, member, progress.after, progress.per_round, least, greatest
+            found, worker.after = holdings.missing_copies(
+                self.catalog.writer, worker.member, worker.after, worker.per_round, least, greatest
             )
-            new = [missing for missing in found if missing.number not in progress.pauses]
+            new = [missing for missing in found if missing.number not in worker.pauses]
             if new or not found:
                 return new
 
@@ -286,14 +287,14 @@ class ReplicaSender:
         self.reasons[member] = reason
         self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
-    def _put_off(self, member: str, progress: _Progress, missing: MissingCopy, reason: str) -> None:
+    def _postpone(self, worker: _Worker, missing: MissingCopy, reason: str) -> None:
         """Of many refused versions, one in a minute is logged."""
         now = self.catalog.clock.monotonic()
-        progress.put_off(missing.number, now)
-        self.reasons[member] = reason
-        if len(progress.pauses) <= LOGGED_REFUSALS or now - progress.logged_at >= LAST_PAUSE_SECONDS:
-            progress.logged_at = now
-            self._failed(member, reason, missing.version_id)
+        worker.postpone(missing.number, now)
+        self.reasons[worker.member] = reason
+        if len(worker.pauses) <= LOGGED_REFUSALS or now - worker.logged_at >= LAST_PAUSE_SECONDS:
+            worker.logged_at = now
+            self._failed(worker.member, reason, missing.version_id)
 
     def _readable(
         self, member: str, found: Sequence[MissingCopy], on_unreadable: Callable[[MissingCopy, str], None]
@@ -330,31 +331,31 @@ class ReplicaSender:
         replaced = self.catalog.reader.pages([name for name in earlier if name not in layout.pages])
         return bytes_beyond(new, list(replaced.values()))
 
-    async def _deliver(self, member: str, progress: _Progress, copies: Sequence[_Copy]) -> bool:
+    async def _deliver(self, worker: _Worker, copies: Sequence[_Copy]) -> bool:
         """Bring versions of one DataStore to a member; whether it took any. Raises: Unreachable (it, or a node).
 
         When something is wrong with one of many, each goes by itself.
         """
         try:
-            refused = await self._send(member, progress, copies)
+            refused = await self._send(worker, copies)
         except Unreachable:
             raise
         except CollectiveError as error:
             if len(copies) > 1:
-                return any([await self._deliver(member, progress, [copy]) for copy in copies])
+                return any([await self._deliver(worker, [copy]) for copy in copies])
             refused = {copies[0].missing.version_id: error.message}
         for copy in copies:
             if copy.missing.version_id in refused:
-                self._put_off(member, progress, copy.missing, refused[copy.missing.version_id])
-            elif progress.pauses.pop(copy.missing.number, None):
-                progress.has_recovered = bool(progress.pauses)
+                self._postpone(worker, copy.missing, refused[copy.missing.version_id])
+            elif worker.pauses.pop(copy.missing.number, None):
+                worker.has_recovered = bool(worker.pauses)
         if not refused:
-            self.reasons.pop(member, None)
+            self.reasons.pop(worker.member, None)
         return len(refused) < len(copies)
 
-    async def _send(self, member: str, progress: _Progress, copies: Sequence[_Copy]) -> dict[bytes, str]:
+    async def _send(self, worker: _Worker, copies: Sequence[_Copy]) -> dict[bytes, str]:
         """One round of calls; the versions that were not taken, with why. Raises: what concerns one or all of them."""
-        store_id = copies[0].missing.store_id
+        member, store_id = worker.member, copies[0].missing.store_id
         holding = await self._holding(store_id, _chunks_of(copies))
         refused = {
             copy.missing.version_id: "chunks of it are on none of our nodes: start the node that has them"
@@ -382,7 +383,7 @@ class ReplicaSender:
                         node.CopyFrom(self.coordinators.located(member, node))
                         place = tunnels.enter_context(tunnel_to(self.coordinators, member, node.address))
                         node.lane_addresses.append(place)
-                    completed = await self._transfer(member, progress, holding, taken, offer)
+                    completed = await self._transfer(_Push(self, worker, holding, taken, offer))
             except Unreachable:
                 raise
             except CollectiveError:  # perhaps earlier contents lack chunks there
@@ -431,25 +432,19 @@ class ReplicaSender:
         if is_refusal:
             self._refused_at[member] = first, now
 
-    async def _transfer(
-        self,
-        member: str,
-        progress: _Progress,
-        holding: dict[bytes, NodeRecord],
-        copies: Sequence[_Copy],
-        offer: control_pb2.OfferCopyReply,
-    ) -> control_pb2.CompleteCopyReply:
+    async def _transfer(self, push: _Push) -> control_pb2.CompleteCopyReply:
         """Send the chunks of accepted copies, and ask for the statement.
 
         On a slower line than a ticket allows for, the copies are offered again for a new ticket before the old one
         ends: the chunk that is on its way then would be refused. The node stays: it has what arrived before.
         """
+        member, copies = push.worker.member, push.copies
         complete = partial(self.coordinators.call, member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
         renew_seconds = RENEW_SECONDS + sum(copy.lacking_bytes for copy in copies) / UPLOAD_BYTES_PER_SECOND
         now, sent, arrived = self.catalog.clock.monotonic, self.sent[member], 0
         offered_at, number = now(), copies[0].missing.number
         try:
-            async for size_bytes in self._push(progress, holding, copies, offer):
+            async for size_bytes in push.run():
                 arrived += size_bytes
                 sent.total += size_bytes
                 sent.unfinished += size_bytes
@@ -457,7 +452,7 @@ class ReplicaSender:
                     with suppress(CollectiveError):  # the old ticket has minutes left
                         renewed = await self._offer(member, copies)
                         if renewed.signed_ticket and not _refused(copies, renewed.answers):
-                            offer.signed_ticket, offered_at = renewed.signed_ticket, now()
+                            push.offer.signed_ticket, offered_at = renewed.signed_ticket, now()
                 if len(copies) == 1 and now() - self._listed_at.setdefault(number, offered_at) >= KEEP_ALIVE_SECONDS:
                     self._listed_at[number] = now()
                     with suppress(CollectiveError):  # chunks are missing: the member keeps the others for another week
@@ -466,99 +461,95 @@ class ReplicaSender:
         finally:
             sent.unfinished -= arrived
 
-    async def _push(
-        self,
-        progress: _Progress,
-        holding: dict[bytes, NodeRecord],
-        copies: Sequence[_Copy],
-        offer: control_pb2.OfferCopyReply,
-    ) -> AsyncIterator[int]:
+
+@dataclass(frozen=True)
+class _Push:
+    """Sends the chunks of accepted copies to the nodes that `offer` names. `holding`: the own node of each chunk."""
+
+    sender: ReplicaSender
+    worker: _Worker
+    holding: dict[bytes, NodeRecord]
+    copies: Sequence[_Copy]
+    offer: control_pb2.OfferCopyReply
+
+    async def run(self) -> AsyncIterator[int]:
         """Fill the member's nodes one after the other; yields how many bytes are there, each time more are."""
-        wanted = dict(_chunks_of(copies))
-        for other in offer.other_nodes:
-            there = control_pb2.OfferCopyReply(node=other, signed_ticket=offer.signed_ticket)
-            yield sum(map(wanted.pop, await self.elsewhere.arrived(there, [*wanted.items()])))
+        wanted = dict(_chunks_of(self.copies))
+        for other in self.offer.other_nodes:
+            there = control_pb2.OfferCopyReply(node=other, signed_ticket=self.offer.signed_ticket)
+            yield sum(map(wanted.pop, await self.sender.elsewhere.arrived(there, [*wanted.items()])))
         while True:
             try:
-                async for size_bytes in self._push_to_node(progress, holding, copies, offer, wanted):
+                async for size_bytes in self._to_node(wanted):
                     yield size_bytes
                 return
             except Full:
-                if not offer.other_nodes:
+                if not self.offer.other_nodes:
                     raise
-            for id_ in await self.elsewhere.arrived(offer, [*wanted.items()]):
+            for id_ in await self.sender.elsewhere.arrived(self.offer, [*wanted.items()]):
                 del wanted[id_]
-            offer.node.CopyFrom(offer.other_nodes.pop(0))
+            self.offer.node.CopyFrom(self.offer.other_nodes.pop(0))
 
-    async def _push_to_node(
-        self,
-        progress: _Progress,
-        holding: dict[bytes, NodeRecord],
-        copies: Sequence[_Copy],
-        offer: control_pb2.OfferCopyReply,
-        wanted: dict[bytes, int],
-    ) -> AsyncIterator[int]:
-        """Each of our nodes sends what it has of `wanted` (sizes by id); yields as `_push`."""
-        for node in self.nodes.all():
-            left, has_asked = {id_: size for id_, size in wanted.items() if holding.get(id_) is node}, False
+    async def _to_node(self, wanted: dict[bytes, int]) -> AsyncIterator[int]:
+        """Each of our nodes sends what it has of `wanted` (sizes by id); yields as `run`."""
+        for node in self.sender.nodes.all():
+            left, has_asked = {id_: size for id_, size in wanted.items() if self.holding.get(id_) is node}, False
             while left:
-                sent, some_were_there = await self._push_some(progress, node, left, offer)
+                sent, some_were_there = await self._push_some(node, left)
                 yield sum(map(left.pop, sent))
                 # an edited file or a resumed copy: one question instead of a push for each portion
                 if some_were_there and left and not has_asked:
                     has_asked = True
-                    yield sum(map(left.pop, await self.elsewhere.arrived(offer, [*left.items()])))
-        for copy in copies:
-            if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in holding]:
-                version = copy.missing.store_id, copy.missing.version_id
-                async for size_bytes in self.elsewhere.send(version, copy.pages, others, offer, self.rate()):
+                    yield sum(map(left.pop, await self.sender.elsewhere.arrived(self.offer, [*left.items()])))
+        for copy in self.copies:
+            if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in self.holding]:
+                version, rate = (copy.missing.store_id, copy.missing.version_id), self.sender.rate()
+                async for size_bytes in self.sender.elsewhere.send(version, copy.pages, others, self.offer, rate):
                     yield size_bytes
 
-    async def _push_some(
-        self, progress: _Progress, node: NodeRecord, sizes: dict[bytes, int], offer: control_pb2.OfferCopyReply
-    ) -> tuple[list[bytes], bool]:
+    async def _push_some(self, node: NodeRecord, sizes: dict[bytes, int]) -> tuple[list[bytes], bool]:
         """Have a node send as many of the first chunks as the line carries in one call; their ids, and whether the
         member had some of them."""
-        rate = self.rate() // (self._pushing + 1)
-        speed = min(progress.bytes_per_second, rate or math.inf)
+        rate = self.sender.rate() // (self.sender.pushing + 1)
+        speed = min(self.worker.bytes_per_second, rate or math.inf)
         ids = next(by_size(sizes, sizes.__getitem__, int(speed * PUSH_SECONDS), MOST_CHUNKS))
-        began = self.catalog.clock.monotonic()
-        self._pushing += 1
+        began = self.sender.catalog.clock.monotonic()
+        self.sender.pushing += 1
         try:
-            reply = await self._push_or_relay(progress, node, [(id_, sizes[id_]) for id_ in ids], offer, rate)
+            reply = await self._push_or_relay(node, [(id_, sizes[id_]) for id_ in ids], rate)
         except CollectiveError:
-            progress.bytes_per_second = FIRST_BYTES_PER_SECOND
+            self.worker.bytes_per_second = FIRST_BYTES_PER_SECOND
             raise
         finally:
-            self._pushing -= 1
-        measured = reply.pushed_bytes / max(self.catalog.clock.monotonic() - began, 0.01)
-        if reply.pushed_bytes >= TIMED_BYTES or progress.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
-            progress.bytes_per_second = measured
+            self.sender.pushing -= 1
+        measured = reply.pushed_bytes / max(self.sender.catalog.clock.monotonic() - began, 0.01)
+        if reply.pushed_bytes >= TIMED_BYTES or self.worker.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
+            self.worker.bytes_per_second = measured
         return ids, bool(reply.already_there)
 
-    async def _push_or_relay(
-        self, progress: _Progress, node: NodeRecord, chunks: Chunks, offer: control_pb2.OfferCopyReply, rate: int
-    ) -> lane_pb2.PushReply:
+    async def _push_or_relay(self, node: NodeRecord, chunks: Chunks, rate: int) -> lane_pb2.PushReply:
         """A node on another machine cannot dial the tunnel, and may be outside the VPN: this process sends for it."""
-        now, address = self.catalog.clock.monotonic, node.location().address
-        if now() >= progress.relays_until.get(address, -math.inf):
+        now, address = self.sender.catalog.clock.monotonic, node.location().address
+        if now() >= self.worker.relays_until.get(address, -math.inf):
             request = lane_pb2.PushRequest(
-                lane_addresses=offer.node.lane_addresses,
-                node_address=offer.node.address,
-                signed_ticket=offer.signed_ticket,
+                lane_addresses=self.offer.node.lane_addresses,
+                node_address=self.offer.node.address,
+                signed_ticket=self.offer.signed_ticket,
                 chunk_ids=[id_ for id_, _ in chunks],
                 bytes_per_second=rate,
             )
             try:
-                return await self.nodes.push(node, request)
+                return await self.sender.nodes.push(node, request)
             except (Unreachable, Refused):  # refused: another node has that address in this network
-                if address == self.nodes.carried[0]:
+                if address == self.sender.nodes.carried[0]:
                     raise
-            progress.relays_until[address] = now() + RELAY_SECONDS
+            self.worker.relays_until[address] = now() + RELAY_SECONDS
         try:
-            return await self.elsewhere.relay(partial(self.nodes.read_chunk, node), chunks, offer, rate)
+            return await self.sender.elsewhere.relay(
+                partial(self.sender.nodes.read_chunk, node), chunks, self.offer, rate
+            )
         except CollectiveError:  # the node was not the cause
-            progress.relays_until.pop(address, None)
+            self.worker.relays_until.pop(address, None)
             raise
 
 
