@@ -23,6 +23,7 @@ from collective.catalog import Catalog
 from collective.catalog.feeds import contacts
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.full_seconds import up_to
+from collective.core.tasks import is_set_within
 from collective.gossip import (
     REACHABLE,
     Deliver,
@@ -253,9 +254,7 @@ class GossipDriver:
             self._alarm.clear()
             wait = self._engine.due() - self._clock.monotonic()
             if wait > 0:
-                with contextlib.suppress(TimeoutError):  # that is what is waited for
-                    async with asyncio.timeout(wait):
-                        await self._alarm.wait()
+                await is_set_within(self._alarm, wait)
                 continue
             self._carry_out(self._engine.tick(self._clock.monotonic()))
             await asyncio.sleep(0)

@@ -23,7 +23,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, is_set_within
 from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
@@ -73,7 +73,7 @@ class LeaseService:
         self._renewals: dict[int, lane_pb2.RenewRequest] = {}  # the last of each session: what its mount has not sent
         self._recalls: dict[tuple[int, Directory], asyncio.Task[None]] = {}
         self._tasks = Tasks()
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()  # a lease, a session or a journal has changed
         self._journal_open = asyncio.Event()
         self._closing = False
 
@@ -92,11 +92,12 @@ class LeaseService:
             if self.orphaned_journals.open:
                 if now >= deadline:
                     break
-                await self._wait_moved(deadline - now)
+                await is_set_within(self._changed, deadline - now)
                 continue
             answer = self.table.ask(session, directory, now)
             if answer.granted:
-                self._note_out()
+                if not self._marked:
+                    self._set_mark(out=True)
                 self._recall_oldest(session)
                 return lane_pb2.LeaseDirectoryReply(granted=True, term_milliseconds=int(TERM_SECONDS * 1000))
             if answer.lapsed:
@@ -107,9 +108,9 @@ class LeaseService:
                 break
             if answer.recall is not None:
                 self._start_recall(answer.recall, directory)
-                await self._wait_moved(deadline - now)
+                await is_set_within(self._changed, deadline - now)
             else:
-                await self._wait_moved(min(answer.retry_seconds, deadline - now))
+                await is_set_within(self._changed, min(answer.retry_seconds, deadline - now))
         return lane_pb2.LeaseDirectoryReply(retry_milliseconds=RETRY_MILLISECONDS)
 
     async def claim(self, caller: DataCaller, request: lane_pb2.ClaimRequest) -> lane_pb2.ClaimReply:
@@ -139,9 +140,7 @@ class LeaseService:
     async def until_journal_open(self, timeout_seconds: float) -> None:
         """Return when a look finds a journal open (`orphaned_journals`), or when the time is over."""
         self._journal_open.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_seconds):
-                await self._journal_open.wait()
+        await is_set_within(self._journal_open, timeout_seconds)
 
     @property
     def waiting_bytes(self) -> int:
@@ -163,7 +162,7 @@ class LeaseService:
         if not (self.table.rest(session, now) if request.rests else self.table.renew(session, now)):
             raise _lapsed()
         if request.rests:
-            self._note_in(now)
+            self._unmark_if_idle(now)
             self._wake()
         self._renewals[session] = request
         space = self._space()
@@ -201,10 +200,10 @@ class LeaseService:
                 raise Unreachable("this home's coordinator is stopping", "try again when it is back")
             if compare_and_set and (quiet := self.table.quiet_until - self._clock.monotonic()) > 0:
                 await asyncio.sleep(quiet)
-            await self._clear(session, touched, compare_and_set=compare_and_set)
+            await self._recall_from_others(session, touched, compare_and_set=compare_and_set)
             while compare_and_set and self.orphaned_journals.open:
                 await self._until_recovered()
-                await self._clear(session, touched, compare_and_set=compare_and_set)
+                await self._recall_from_others(session, touched, compare_and_set=compare_and_set)
             yield
         finally:
             self.table.finish(touched)
@@ -236,9 +235,9 @@ class LeaseService:
                     "the unsent changes of a mount that died are being sent",
                     "try again in a moment; mount.log says more",
                 )
-            await self._wait_moved(left)
+            await is_set_within(self._changed, left)
 
-    async def _clear(self, session: int | None, touched: set[Directory], *, compare_and_set: bool) -> None:
+    async def _recall_from_others(self, session: int | None, touched: set[Directory], *, compare_and_set: bool) -> None:
         deadline = self._clock.monotonic() + (COMPARE_AND_SET_WAIT_SECONDS if compare_and_set else TERM_SECONDS)
         while True:
             now = self._clock.monotonic()
@@ -256,7 +255,7 @@ class LeaseService:
                 holder = self.table.holder(directory, now)
                 if holder is not None:
                     self._start_recall(holder, directory)
-            await self._wait_moved(deadline - now)
+            await is_set_within(self._changed, deadline - now)
 
     # ------------------------------------------------------------ recalls
 
@@ -282,7 +281,7 @@ class LeaseService:
             if connection is not None:
                 await self._ask_back(connection, session, directory)
             while self.table.holder(directory, self._clock.monotonic()) == session:
-                await self._wait_moved(self.table.lapses_in(session, self._clock.monotonic()) + 0.001)
+                await is_set_within(self._changed, self.table.lapses_in(session, self._clock.monotonic()) + 0.001)
         finally:
             self._wake()
 
@@ -316,7 +315,7 @@ class LeaseService:
         self.look()  # before its leases are free
         now = self._clock.monotonic()
         self.table.end(session, now, known_there=connection.was_closed_by_peer)
-        self._note_in(now)
+        self._unmark_if_idle(now)
         self._wake()
 
     # ------------------------------------------------------------ inside
@@ -326,20 +325,14 @@ class LeaseService:
         start."""
         self._closing = True
         self.table.quiet_until = float("inf")
-        recalls = [
-            self._start_recall(session, directory)
-            for session, directory in self.table.all_held(self._clock.monotonic())
-        ]
+        held = self.table.all_held(self._clock.monotonic())
+        recalls = [self._start_recall(session, directory) for session, directory in held]
         if recalls:
             await asyncio.wait(recalls, timeout=STOP_SECONDS)
         await self._tasks.cancel()
-        self._note_in(self._clock.monotonic())
+        self._unmark_if_idle(self._clock.monotonic())
 
-    def _note_out(self) -> None:
-        if not self._marked:
-            self._set_mark(out=True)
-
-    def _note_in(self, now: float) -> None:
+    def _unmark_if_idle(self, now: float) -> None:
         """Remove the mark when no lease is out, of this run or the one before."""
         if self._marked and now >= self._grace_until and not self.table.all_held(now):
             self._set_mark(out=False)
@@ -350,14 +343,8 @@ class LeaseService:
             self._marked = out
 
     def _wake(self) -> None:
-        self._moved.set()
-        self._moved = asyncio.Event()
-
-    async def _wait_moved(self, seconds: float) -> None:
-        """Wait until a lease, a session or a journal has changed, or the time is over."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._moved.wait()
+        self._changed.set()
+        self._changed = asyncio.Event()
 
 
 def _lapsed() -> Unreachable:
