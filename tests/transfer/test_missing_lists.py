@@ -79,7 +79,7 @@ class World:
         return chunk
 
     def findings(self) -> list[Finding]:
-        return list(ReturningSpace(self.bob, self.deletion.outlook).findings())
+        return list(ReturningSpace(self.bob, self.deletion).findings())
 
     async def days_pass(self, days: int) -> None:
         for _ in range(days):

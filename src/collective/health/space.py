@@ -4,54 +4,82 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 from collective.catalog import Catalog
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here
 from collective.catalog.queries.copy_totals import copy_totals
+from collective.catalog.retention.running_time import endings_of
+from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
-from collective.transfer.deletion.rounds import Outlook
+from collective.transfer.deletion.rounds import Deletion
 
 NEARLY_ALL = 0.9  # of a quota
 LOOK_SECONDS = 3.0  # how old an answer may be …
 WORK_SHARE = 50  # … and so many times as old as it took: all earlier contents are added up for it
+_Outlook = tuple[dict[str, Any], Counter[bytes]]  # the document, and the bytes of earlier contents by DataStore
 
 
 @dataclass
 class ReturningSpace:
-    """`outlook` reads much: not for event loops."""
+    """When the space of removed files comes back. It reads much: not for event loops."""
 
     catalog: Catalog
-    outlook: Callable[[], Outlook]
-    _known: tuple[float, Outlook] | None = None  # until when it is good, and what it is
+    deletion: Deletion
+    _known: tuple[float, _Outlook] | None = None  # until when it is good, and what it is
 
-    def _look(self) -> Outlook:
+    def document(self) -> dict[str, Any]:
+        """Times are seconds that this home's coordinator must still run.
+
+        `endings`: plain bytes of own DataStores' earlier contents that end together, the soonest first.
+        `leaving_bytes`: unneeded chunks on this home's nodes; the first go in `leaving_seconds`, unless `waits_for`
+        says what holds that up. `postponed_bytes` stay although the rest goes.
+        """
+        return self._look()[0]
+
+    def _look(self) -> _Outlook:
         now = self.catalog.clock.monotonic()
         if self._known is None or now > self._known[0]:
-            outlook = self.outlook()
+            outlook = self._read()
             took = self.catalog.clock.monotonic() - now
             self._known = now + LOOK_SECONDS + WORK_SHARE * took, outlook
         return self._known[1]
 
+    def _read(self) -> _Outlook:
+        endings, earlier = list[dict[str, Any]](), Counter[bytes]()
+        for store in self.catalog.reader.own_datastores():
+            path = store.path.decode(errors="replace")
+            for seconds, size_bytes in endings_of(self.catalog.writer, store) if store.readable else ():
+                endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})
+                earlier[store.feed_id] += size_bytes
+        leaves, stopped_by = leaving(self.catalog.writer), self.deletion.stopped_by
+        document = {
+            "leaving_bytes": leaves.size_bytes,
+            "leaving_seconds": leaves.running_seconds,
+            "postponed_bytes": leaves.postponed_bytes,
+            "waits_for": self.deletion.waits_for() or ([stopped_by] if stopped_by else []),
+            "endings": sorted(endings, key=lambda ending: ending["running_seconds"]),
+        }
+        return document, earlier
+
     def findings(self) -> Iterator[Finding]:
         """Own DataStores whose earlier contents take nearly as much as a quota allows beside the files; and chunks
         that are held back."""
-        if (held_back := self._look().held_back).size_bytes:
+        if held_back_bytes := self.deletion.held_back_bytes:
+            owners = ", ".join(self.deletion.held_back_for)
             yield Finding(
                 "warning",
-                f"{format_size(held_back.size_bytes)} that no known file needs are kept for"
-                f" {', '.join(held_back.owners)}: lists of chunks of their files are missing here, or changes that they"
-                " lost are still to be returned to them",
+                f"{format_size(held_back_bytes)} that no known file needs are kept for {owners}: lists of chunks of"
+                " their files are missing here, or changes that they lost are still to be returned to them",
                 "leave both homes running; if no home has the lists, their owner has to remove the files for good",
                 "space-held-back",
             )
-        earlier: Counter[bytes] = Counter()
-        for ending in self._look().endings:
-            earlier[ending.store_id] += ending.size_bytes
+        _, earlier = self._look()
         for store in self.catalog.reader.datastores():
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:
@@ -64,24 +92,6 @@ class ReturningSpace:
                     "quota-spent",
                     path,
                 )
-
-    def document(self) -> dict[str, object]:
-        """Bytes, and seconds that this home must still run."""
-        outlook = self._look()
-        return {
-            "leaving_bytes": outlook.leaving_bytes,
-            "leaving_seconds": outlook.leaving_seconds,
-            "postponed_bytes": outlook.postponed_bytes,
-            "waits_for": list(outlook.waits_for),
-            "endings": [
-                {
-                    "datastore": self.catalog.reader.store(ending.store_id).path.decode(errors="replace"),
-                    "size_bytes": ending.size_bytes,
-                    "running_seconds": ending.running_seconds,
-                }
-                for ending in outlook.endings
-            ],
-        }
 
 
 def pledges_document(writer: FeedWriter, pledged_bytes: int) -> dict[str, object]:

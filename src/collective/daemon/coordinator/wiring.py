@@ -227,7 +227,7 @@ class CoordinatorServices:
             chunk_repair=self.storage.chunk_repair,
             relayed_bytes=lambda: self.storage.relay.relayed_bytes,
             pledge=context.pledge,
-            returning=ReturningSpace(context.catalog, self.storage.deletion.outlook),
+            returning=ReturningSpace(context.catalog, self.storage.deletion),
             loop=self.watch.report,
             journals=lambda: read_unsent(context.home.mounts),
             http_address=lambda: self.http.address,

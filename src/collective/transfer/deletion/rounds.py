@@ -25,7 +25,7 @@ from collective.catalog.retention.conditions import chains, deletion_waits_for, 
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
-from collective.catalog.retention.running_time import endings_of, note_running
+from collective.catalog.retention.running_time import note_running
 from collective.catalog.retention.surplus_copies import give_up
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict
@@ -45,43 +45,8 @@ PAUSE_FACTOR = 10  # … but so many times as long as the round took
 LEAST_SECONDS = 3600.0  # between two rounds, each of which reads every list of chunks there is; unless a node is full
 DELETED_AT_ONCE = 64  # chunks in one call: a home that stores something waits no longer
 GIVEN_UP_AT_ONCE = 1024  # copies in one statement
-NEARLY_FULL = 20  # a node with less than this part of its room free is
+NEARLY_FULL = 20  # less than one part in so many of a node is free
 REST_SECONDS = 0.02  # between two portions of some 10 ms: films go first
-
-
-@dataclass(frozen=True)
-class HeldBack:
-    """Encrypted bytes that stay for want of these owners' lists of chunks, or until they have their entries back."""
-
-    size_bytes: int = 0
-    owners: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
-class Ending:
-    """Plain bytes of one own DataStore's earlier contents that end together, `running_seconds` from now: time in which
-    this home's coordinator runs."""
-
-    store_id: bytes
-    size_bytes: int
-    running_seconds: float
-
-
-@dataclass(frozen=True)
-class Outlook:
-    """When which space comes back, as far as this home knows.
-
-    `endings`: own DataStores' earlier contents, the soonest first. `leaving_bytes`: on this home's nodes, of whatever
-    DataStore, needed by nothing any more; the first of them go in `leaving_seconds` of running time. `waits_for`: what
-    holds that up, in sentences; () when nothing does. `held_back` and `postponed_bytes` stay although the rest goes.
-    """
-
-    endings: tuple[Ending, ...]
-    leaving_bytes: int
-    leaving_seconds: float
-    waits_for: tuple[str, ...] = ()
-    held_back: HeldBack = field(default_factory=HeldBack)
-    postponed_bytes: int = 0
 
 
 @dataclass
@@ -97,7 +62,8 @@ class Deletion:
     unconfirmed: Callable[[], Awaitable[Set[str]]] | None = None  # those whose statements may be wrong all the same
     rest_seconds: float = REST_SECONDS
     stopped_by: str = ""  # why the last round did not come to its end
-    held_back: HeldBack = field(default_factory=HeldBack)  # by the last round
+    held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
+    held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
@@ -237,7 +203,7 @@ class Deletion:
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
                 await asyncio.sleep(self.rest_seconds)
             await self.catalog.change(note_counted, found.hosted_bytes, counted, found.held_back_bytes)
-            self.held_back = HeldBack(found.held_back_bytes, tuple(sorted(found.lacking_lists)))
+            self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
@@ -291,25 +257,3 @@ class Deletion:
             return True
         known = [node.room for node in self.nodes.all() if node.room is not None]
         return any(status.free_bytes * NEARLY_FULL < status.capacity_bytes for status in known)
-
-    def outlook(self) -> Outlook:
-        """For own DataStores, and for this home's nodes; changes nothing. It reads much: for threads."""
-        endings = [
-            Ending(store.feed_id, size_bytes, seconds)
-            for store in self.catalog.reader.own_datastores()
-            if store.readable
-            for seconds, size_bytes in endings_of(self.catalog.writer, store)
-        ]
-        endings.sort(key=lambda ending: ending.running_seconds)
-        leaves = unneeded.leaving(self.catalog.writer)
-        waits_for = self.waits_for()
-        if not waits_for and self.stopped_by:
-            waits_for = [self.stopped_by]
-        return Outlook(
-            tuple(endings),
-            leaves.size_bytes,
-            leaves.running_seconds,
-            tuple(waits_for),
-            self.held_back,
-            leaves.postponed_bytes,
-        )
