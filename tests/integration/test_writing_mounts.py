@@ -569,3 +569,28 @@ def test_a_mount_outside_the_container_of_its_coordinator(federation: Federation
 
 def only_child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+
+
+@pytest.mark.long
+def test_a_command_follows_a_folder_that_a_mount_has_replaced(federation: Federation, tmp_path: Path) -> None:
+    """The rename inside the new folder waits behind a later upload than the replacement."""
+    alice, source, top = federation.found("alice"), tmp_path / "source", tmp_path / "library/media"
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    source.write_bytes(b"kept")
+    for folder in ("current", "next"):
+        alice.ok("put", source, f"/media/{folder}/inner/file")
+    top.parent.mkdir()
+    alice.ok("mount", top.parent)
+    os.kill(node := processes_of(alice)["node"], signal.SIGSTOP)
+    try:
+        (top / "film").write_bytes(os.urandom(50_000))
+        (top / "current").rename(top / "previous")
+        (top / "next").rename(top / "current")
+        (top / "current/inner/film").write_bytes(os.urandom(50_000))
+        (top / "current/inner").rename(top / "current/kept")
+        alice.run("rm", "/media/current/inner/file")
+    finally:
+        os.kill(node, signal.SIGCONT)
+    alice.ok("umount", top.parent)
+    assert alice.ok("ls", "/media/current/kept").out.split() == ["file", "film"]

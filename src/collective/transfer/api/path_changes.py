@@ -14,19 +14,20 @@ import contextlib
 import errno
 import posixpath
 import stat
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
 from shlex import quote
 
 from blake3 import blake3
 
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests import planners, versions
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
+from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, member_identity
 from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
@@ -44,6 +45,7 @@ OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 NOTES_TOLD = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
+_Level = list[tuple[Node, list[bytes]]]  # nodes of one depth, each with the paths that go on from it
 
 
 @dataclass(frozen=True)
@@ -85,23 +87,16 @@ class PathChangeService:
         self, store: DataStore, paths: Sequence[bytes], owner: str | None, *, insists: bool
     ) -> None:
         """Have this home's mounts send what they changed at and above these paths. A command would otherwise change a
-        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
+        file, or find it stored, that a mount has already removed or renamed. It goes down level by level,
+        since what a mount sends may put another folder at a path. Raises: Unreachable, if it `insists`."""
         leases, tree = self.submit.leases, self.catalog.reader.tree
-
-        def inodes() -> list[tuple[bytes, int]]:
-            prefixes = {
-                prefix for path in paths for prefix in accumulate(b"/" + name for name in path.split(b"/") if name)
-            }
-            found = []
-            for prefix in prefixes:
-                with contextlib.suppress(NotFound, Refused):
-                    if (node := tree.resolve(prefix, owner)).store_id == store.feed_id:
-                        found.append((store.feed_id, node.number))
-            return found
-
-        if leases.may_have_unsent(store.feed_id):
-            async with leases.changing(None, await asyncio.to_thread(inodes), compare_and_set=insists):
-                pass
+        if not store.readable or not leases.may_have_unsent(store.feed_id):
+            return
+        level = await asyncio.to_thread(_top_level, tree, store, paths, owner)
+        while level:
+            inodes = [(store.feed_id, node.number) for node, _ in level]
+            async with leases.changing(None, inodes, compare_and_set=insists):
+                level = await asyncio.to_thread(_next_level, tree, level)
 
     # ------------------------------------------------------------ changes
 
@@ -373,6 +368,31 @@ def _reply(
 def _parts(plan: Plan) -> deque[slice]:
     """The plan in portions of one call and entry each, between which other changes are committed."""
     return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
+
+
+def _top_level(tree: JoinedTree, store: DataStore, paths: Sequence[bytes], owner: str | None) -> _Level:
+    """The root of a DataStore, with those of the paths that lie in it."""
+    inside = []
+    for path in paths:
+        with contextlib.suppress(NotFound):
+            found, rest = tree.datastore_at(path, owner)
+            if found.feed_id == store.feed_id:
+                inside.append(rest)
+    return [(tree.get(located(store, ROOT_NUMBER)), inside)] if inside else []
+
+
+def _next_level(tree: JoinedTree, level: _Level) -> _Level:
+    """The nodes that the first names of the paths lead to; each name is looked up once."""
+    children = []
+    for folder, paths in level:
+        by_name = defaultdict(list)
+        for path in filter(None, paths):
+            name, _, rest = path.partition(b"/")
+            by_name[name].append(rest)
+        for name, below in by_name.items() if folder.is_directory else ():
+            with contextlib.suppress(NotFound, Refused):
+                children.append((tree.lookup(folder.ino, name), below))
+    return children
 
 
 def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFile]:
