@@ -594,3 +594,28 @@ def test_a_command_follows_a_folder_that_a_mount_has_replaced(federation: Federa
         os.kill(node, signal.SIGCONT)
     alice.ok("umount", top.parent)
     assert alice.ok("ls", "/media/current/kept").out.split() == ["file", "film"]
+
+
+@pytest.mark.long
+def test_put_comes_after_an_unsent_removal_in_a_friends_datastore(federation: Federation, tmp_path: Path) -> None:
+    """The mount holds no lease on the folder."""
+    alice, source, top = federation.found("alice"), tmp_path / "source", tmp_path / "library/media"
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read,write,delete", "bob@media.collective")
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    source.write_bytes(b"kept")
+    wait_for(lambda: bob.run("put", source, "/media/folder/file").code == 0, "bob's right to write")
+    top.parent.mkdir()
+    bob.ok("mount", top.parent)
+    os.kill(node := processes_of(bob)["node"], signal.SIGSTOP)
+    try:
+        (top / "film").write_bytes(os.urandom(50_000))
+        (top / "folder/file").unlink()
+        bob.ok("put", "--move", source, "/media/folder/file")
+    finally:
+        os.kill(node, signal.SIGCONT)
+    bob.ok("umount", top.parent)
+    assert bob.ok("ls", "/media/folder").out.split() == ["file"]

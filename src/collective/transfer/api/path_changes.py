@@ -90,10 +90,13 @@ class PathChangeService:
         file, or find it stored, that a mount has already removed or renamed. It goes down level by level,
         since what a mount sends may put another folder at a path. Raises: Unreachable, if it `insists`."""
         leases, tree = self.submit.leases, self.catalog.reader.tree
-        if not store.readable or not leases.may_have_unsent(store.feed_id):
+        is_unleased = store.owner != self.catalog.own_domain and leases.has_mounts  # they lease only files there
+        if not store.readable or not (is_unleased or leases.may_have_unsent(store.feed_id)):
             return
         level = await asyncio.to_thread(_top_level, tree, store, paths, owner)
         while level:
+            if is_unleased:
+                await leases.recall_unleased([(store.feed_id, node.number) for node, _ in level if node.is_directory])
             inodes = [(store.feed_id, node.number) for node, _ in level]
             async with leases.changing(None, inodes, compare_and_set=insists):
                 level = await asyncio.to_thread(_next_level, tree, level)
@@ -387,7 +390,7 @@ def _next_level(tree: JoinedTree, level: _Level) -> _Level:
     for folder, paths in level:
         by_name = defaultdict(list)
         for path in filter(None, paths):
-            name, _, rest = path.partition(b"/")
+            name, _, rest = path.lstrip(b"/").partition(b"/")
             by_name[name].append(rest)
         for name, below in by_name.items() if folder.is_directory else ():
             with contextlib.suppress(NotFound, Refused):

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
-from collective.core.tasks import Tasks, is_set_within
+from collective.core.tasks import Tasks, is_set_within, run_all
 from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
@@ -214,6 +214,24 @@ class LeaseService:
         now = self._clock.monotonic()
         is_leased = any(leased == store_id for _, (leased, _) in self.table.all_held(now))
         return is_leased or bool(self.orphaned_journals.open) or now < self.table.quiet_until
+
+    @property
+    def has_mounts(self) -> bool:
+        """Whether a mount, or the recovery process of one, is connected."""
+        return bool(self._connections)
+
+    async def recall_unleased(self, directories: Sequence[Directory]) -> None:
+        """Have every mount send what it changed in directories of another member's DataStore, for which it takes no
+        lease. A mount that does not answer is passed over, like a holder whose lease has lapsed."""
+
+        async def ask(connection: DataConnection) -> None:
+            with suppress(CollectiveError):
+                for store_id, inode in directories:
+                    request = lane_pb2.RecallRequest(store_id=store_id, inode=inode)
+                    await RECALL.ask(connection, request, COMPARE_AND_SET_WAIT_SECONDS)
+
+        now = self._clock.monotonic()
+        await run_all(ask(one) for session, one in self._connections.items() if self.table.lapses_in(session, now))
 
     def is_left_alone(self, directory: Directory) -> bool:
         """Whether no mount has made names in the directory from memory, or is about to."""
