@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import datetime
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from typing import Any
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -33,53 +35,58 @@ SPEAKING_KINDS = frozenset({ComponentKind.COORDINATOR, ComponentKind.NODE, Compo
 MAX_INTERMEDIATES = 8  # one is needed; a chain search over many is an attack
 CACHE_ENTRIES = 4096  # ten members' components many times over; bounded against a flood of fresh leaves
 
+_Verdict = tuple[PeerIdentity, float, float]  # who holds a leaf, and from when until when its chain is valid
+
+
+@dataclass(frozen=True)
+class _Policy:
+    """Whom a home trusts at one moment. Each policy has its own cache, so no verdict outlives a change."""
+
+    root: x509.Certificate
+    authorities: Mapping[str, x509.Certificate | None]  # by member domain; None: the member was removed
+    untrusted: frozenset[str] = frozenset()
+    limited_to: frozenset[str] = frozenset()  # empty: no limit
+    revoked_keys: frozenset[tuple[str, bytes]] = frozenset()
+    verdicts: dict[bytes, _Verdict] = field(default_factory=dict, init=False, compare=False)  # by fingerprint
+
+    def is_removed(self, domain: str) -> bool:
+        return domain in self.authorities and self.authorities[domain] is None
+
+    def excludes(self, domain: str, own_domain: str) -> bool:
+        is_unlisted = bool(self.limited_to) and domain not in self.limited_to
+        return domain != own_domain and (domain in self.untrusted or is_unlisted)
+
 
 class TrustStore:
     """The root, the members' CAs and the verdicts. Every change drops the cache and tells the subscribers.
 
-    A member has one CA. Safe to use from several threads.
+    A member has one CA. Safe to use from several threads: a change replaces the whole policy.
     """
 
     def __init__(self, root: x509.Certificate, own_domain: str) -> None:
-        self.root = root
         self.own_domain = own_domain
         self.federation_domain = read_text_extension(root, OID_FEDERATION_DOMAIN)
-        self._authorities: dict[str, x509.Certificate] = {}
-        self._removed: set[str] = set()
-        self._untrusted: frozenset[str] = frozenset()
-        self._limited_to: frozenset[str] = frozenset()  # none: no limit
-        self._revoked_keys: frozenset[tuple[str, bytes]] = frozenset()
-        self._verdicts: dict[bytes, tuple[PeerIdentity, float, float]] = {}
-        self._changes = 0  # a verdict reached across a change is not cached
+        self._policy = _Policy(root, {})
         self._subscribers: list[Callable[[], None]] = []
-        self._lock = threading.RLock()
+        self._lock = threading.Lock()
 
     # ------------------------------------------------------------ changes
 
     def set_root(self, root: x509.Certificate) -> None:
         """Take over the root's certificate that was signed again."""
-        with self._lock:
-            if root == self.root:
-                return
-            self.root = root
-        self._changed()
+        self._change(root=root)
 
     def add_member(self, authority: x509.Certificate) -> None:
-        """Take in a member's CA, in place of the one it had; a member removed before is believed again.
+        """Take in a member's CA, in place of the one it had; a member removed before is trusted again.
 
         Doing so twice changes nothing. Raises: Refused when the root did not sign it, or its constraints are wrong.
         """
         domain = read_authority(authority, self.federation_domain)
-        with self._lock:
-            if self._authorities.get(domain) == authority:
-                return
-            try:
-                authority.verify_directly_issued_by(self.root)
-            except (InvalidSignature, TypeError, ValueError) as error:
-                raise Refused(f"the CA of {domain} is not signed by the root of {self.federation_domain}") from error
-            self._authorities[domain] = authority
-            self._removed.discard(domain)
-        self._changed()
+        try:
+            authority.verify_directly_issued_by(self._policy.root)
+        except (InvalidSignature, TypeError, ValueError) as error:
+            raise Refused(f"the CA of {domain} is not signed by the root of {self.federation_domain}") from error
+        self._change({domain: authority})
 
     def set_member_list(self, member_list: Iterable[tuple[str, x509.Certificate, bool]]) -> None:
         """Take over the member list as it stands now: (member domain, its CA, whether it was removed) of each member.
@@ -90,42 +97,25 @@ class TrustStore:
         for domain, authority, removed in member_list:
             if removed:
                 self.remove_member(domain)
-            elif self._authorities.get(domain) != authority:  # this runs after nearly every entry; reading takes 0.5 ms
+            elif self._policy.authorities.get(domain) != authority:  # runs after nearly every entry; reading is 0.5 ms
                 self.add_member(authority)
 
     def remove_member(self, domain: str) -> None:
-        """The member is out: nothing of it is believed at any level."""
-        with self._lock:
-            if domain in self._removed:
-                return
-            self._removed.add(domain)
-            self._authorities.pop(domain, None)
-        self._changed()
+        """None of the member's certificates is trusted from now on."""
+        self._change({domain: None})
 
     def limit_to(self, domains: Iterable[str]) -> None:
         """Trust these members alone, and the own one; none named: all of the federation."""
-        with self._lock:
-            self._limited_to = frozenset(domains)
-        self._changed()
+        self._change(limited_to=frozenset(domains))
 
     def set_untrusted(self, domains: Iterable[str], revoked_keys: Iterable[tuple[str, bytes]]) -> None:
         """For a node, which does not know the members: whom its coordinator refuses now, and which machines of the
         others (`key_hash`)."""
-        untrusted = frozenset(domains)
-        with self._lock:
-            is_new, self._untrusted = untrusted != self._untrusted, untrusted
-        if is_new:
-            self._changed()
-        self.set_revoked_keys(revoked_keys)
+        self._change(untrusted=frozenset(domains), revoked_keys=frozenset(revoked_keys))
 
     def set_revoked_keys(self, keys: Iterable[tuple[str, bytes]]) -> None:
         """(member domain, `key_hash`) of all machines that their members withdrew: no certificate for them counts."""
-        revoked = frozenset(keys)
-        with self._lock:
-            if revoked == self._revoked_keys:
-                return
-            self._revoked_keys = revoked
-        self._changed()
+        self._change(revoked_keys=frozenset(keys))
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call back after every change; used to cut connections that are no longer trusted."""
@@ -138,36 +128,34 @@ class TrustStore:
             if callback in self._subscribers:
                 self._subscribers.remove(callback)
 
+    def _change(self, authorities: Mapping[str, x509.Certificate | None] | None = None, **fields: Any) -> None:
+        """Set the CAs of some members, or other fields of the policy."""
+        with self._lock:
+            changed = replace(self._policy, authorities={**self._policy.authorities, **(authorities or {})}, **fields)
+            if changed == self._policy:
+                return
+            self._policy = changed
+            subscribers = list(self._subscribers)
+        for callback in subscribers:  # outside the lock: they may unsubscribe
+            callback()
+
+    # ------------------------------------------------------------ verdicts
+
     def check_may_call(self, domain: str) -> None:
         """Raises: Refused, for a member that is not even dialled."""
-        if domain in self._removed:
+        if self._policy.is_removed(domain):
             raise Refused(f"{domain} was removed from the federation")
         if not self.is_trusted(domain):
             raise Refused(f"this home does not trust {domain}", "see `federation.trusted_domains` in config.json")
 
     def is_trusted(self, domain: str) -> bool:
         """Whether a member may be at the other end at all: it was not removed, and this home does not leave it out."""
-        with self._lock:
-            return domain not in self._removed and not self._leaves_out(domain)
-
-    def _leaves_out(self, domain: str) -> bool:
-        is_beyond = bool(self._limited_to) and domain not in self._limited_to
-        return domain != self.own_domain and (domain in self._untrusted or is_beyond)
+        policy = self._policy
+        return not policy.is_removed(domain) and not policy.excludes(domain, self.own_domain)
 
     def members(self) -> list[str]:
         """Domains whose CA is known."""
-        with self._lock:
-            return sorted(self._authorities)
-
-    def _changed(self) -> None:
-        with self._lock:
-            self._verdicts.clear()
-            self._changes += 1
-            subscribers = list(self._subscribers)
-        for callback in subscribers:  # outside the lock: they ask for new verdicts
-            callback()
-
-    # ------------------------------------------------------------ verdicts
+        return sorted(domain for domain, authority in self._policy.authorities.items() if authority is not None)
 
     def verify(
         self,
@@ -175,34 +163,25 @@ class TrustStore:
         intermediates: Sequence[x509.Certificate] = (),
         *,
         now: float,
-        kinds: frozenset[ComponentKind] | None = None,
+        kinds: frozenset[ComponentKind] = SPEAKING_KINDS,
     ) -> PeerIdentity:
-        """Who holds this leaf, if it may be believed. `now` in seconds since 1970.
-
-        `kinds` None: any that speaks TLS, not `signing`. Raises: Refused with the reason.
-        """
-        kinds = SPEAKING_KINDS if kinds is None else kinds
-        key = fingerprint(leaf)
-        with self._lock:
-            cached = self._verdicts.get(key)
-            changes = self._changes
-        if cached is not None and cached[1] <= now < cached[2]:
-            identity = cached[0]
-        else:
-            identity, begins, ends = self._judge(leaf, intermediates, now)
-            with self._lock:
-                if len(self._verdicts) >= CACHE_ENTRIES:
-                    self._verdicts.clear()
-                if changes == self._changes:
-                    self._verdicts[key] = (identity, begins, ends)
+        """Who holds this leaf, if it is trusted. `now` in seconds since 1970. Raises: Refused with the reason."""
+        policy, key = self._policy, fingerprint(leaf)
+        verdict = policy.verdicts.get(key)
+        if verdict is None or not verdict[1] <= now < verdict[2]:
+            verdict = self._judge(policy, leaf, intermediates, now)
+            if len(policy.verdicts) >= CACHE_ENTRIES:
+                policy.verdicts.clear()
+            policy.verdicts[key] = verdict
+        identity = verdict[0]
         if identity.kind not in kinds:
             allowed = " or ".join(sorted(kinds))
             raise Refused(f"{identity.address} is a {identity.kind}, this is for a {allowed}")
         return identity
 
     def _judge(
-        self, leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], now: float
-    ) -> tuple[PeerIdentity, float, float]:
+        self, policy: _Policy, leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], now: float
+    ) -> _Verdict:
         if len(intermediates) > MAX_INTERMEDIATES:
             raise Refused(
                 f"{len(intermediates)} intermediate certificates were presented, {MAX_INTERMEDIATES} are taken"
@@ -211,16 +190,11 @@ class TrustStore:
             identity = read_identity(leaf)
         except Corrupt as error:
             raise Refused(f"the certificate cannot be read: {error.message}") from error
-        with self._lock:
-            known = self._authorities.get(identity.member_domain)
-            removed = identity.member_domain in self._removed
-            revoked_keys = self._revoked_keys
-            left_out = self._leaves_out(identity.member_domain)
-        if removed:
+        if policy.is_removed(identity.member_domain):
             raise Refused(f"{identity.member_domain} was removed from the federation")
-        if left_out:
+        if policy.excludes(identity.member_domain, self.own_domain):
             raise Refused(f"{identity.member_domain} is not among those that {self.own_domain} trusts")
-        if revoked_keys and (identity.member_domain, certified_key_hash(leaf)) in revoked_keys:
+        if policy.revoked_keys and (identity.member_domain, certified_key_hash(leaf)) in policy.revoked_keys:
             anew = f"to enrol it anew, at its coordinator: collective enroll token --as {identity.address.local_part}"
             is_enrolled = identity.kind is not ComponentKind.COORDINATOR
             raise Refused(f"the certificate of {identity.address} was revoked", anew if is_enrolled else "")
@@ -229,7 +203,7 @@ class TrustStore:
                 f"{identity.address} belongs to the federation {identity.federation_domain},"
                 f" not {self.federation_domain}"
             )
-        if known is not None:
+        if (known := policy.authorities.get(identity.member_domain)) is not None:
             intermediates = [known, *(ca for ca in intermediates if ca.public_key() == known.public_key())]
         chain = self._verify_chain(leaf, intermediates, identity, now)
         begins = max(certificate.not_valid_before_utc.timestamp() for certificate in chain)
@@ -243,7 +217,7 @@ class TrustStore:
         if not authorities:
             raise Refused(f"the CA that issued {identity.address} is unknown")
         store = crypto.X509Store()
-        store.add_cert(crypto.X509.from_cryptography(self.root))
+        store.add_cert(crypto.X509.from_cryptography(self._policy.root))
         store.set_flags(crypto.X509StoreFlags.X509_STRICT)
         store.set_time(datetime.datetime.fromtimestamp(now, datetime.UTC).replace(tzinfo=None))
         context = crypto.X509StoreContext(
