@@ -27,8 +27,8 @@ from collective.admission import (
     OfflineJoinService,
     RecoveryService,
     RemovalService,
-    SuccessionService,
 )
+from collective.admission.admitting_home import check_holds_root, holds_root
 from collective.admission.invite_commands import MAX_GRANTS
 from collective.admission.join_by_code import Offer, judge_offer, question_about, read_reply, request_to_join
 from collective.catalog import datastores, maintenance
@@ -55,7 +55,7 @@ from collective.identity import (
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.net.data.guests import LENGTH, MAX_CONNECTIONS, GuestService
-from collective.net.methods import Caller
+from collective.net.methods import GUEST, Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 ALICE = f"alice.{FEDERATION}"
@@ -310,6 +310,14 @@ async def test_homes_at_addresses_of_their_own_share_one_use(world: World) -> No
     assert len(world.members()) == 2
 
 
+async def test_guests_are_answered_only_what_the_table_names(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    question = admission_pb2.GuestRequest(authorities=ALICE).SerializeToString()
+    assert read_reply(await world.service().answer(question)).member_ca_certificate
+    monkeypatch.delitem(GUEST, "authorities")
+    with pytest.raises(Refused, match="does not know this kind of request"):
+        read_reply(await world.service().answer(question))
+
+
 async def test_two_guests_choose_one_name(world: World) -> None:
     """The second is told; the first is not replaced, and the use is still there for another name."""
     keys = await world.invite(max_uses=2)
@@ -472,7 +480,7 @@ async def test_a_stolen_home_hands_over_more_datastores_than_an_invite_may_name(
     with pytest.raises(Refused, match="DataStores at most"):
         await world.invite("bob", grants=[admission_pb2.InviteGrant(path=path) for path in paths])
     request = admission_pb2.HandOverRequest(successor="bob-2")
-    reply = await SuccessionService(world.inviter("bob")).hand_over(Caller(None), request)
+    reply = await world.inviter("bob").hand_over(Caller(None), request)
     world.federation.sync()
     await world.join(invite_keys(parse_invite_code(reply.code)), "bob-2")
     world.federation.sync()
@@ -500,9 +508,7 @@ async def test_a_deputy_does_not_take_over_from_another_that_answers(world: Worl
         world.federation.exchange("bob", "carol")
         return [ALICE]
 
-    service = DeputyService(
-        carol, world.home("carol"), world.service("carol").admission, answers, collect, lambda: None
-    )
+    service = DeputyService(carol, world.home("carol"), answers, collect, lambda: None)
     with pytest.raises(Refused, match=f"bob@{FEDERATION}'s home answers"):
         await service.take_over(Caller(None), control_pb2.TakeOverRequest())
 
@@ -519,7 +525,7 @@ async def test_an_interrupted_removal_reaches_the_trust_store(world: World) -> N
 
     world.alice.write = lambda change: asyncio.to_thread(slowly, change)
     home = replace(world.home("alice"), after_change=lambda: trusted.append(world.members()))
-    removal = RemovalService(world.alice, home, world.service().admission, Mock(), AsyncMock(return_value=set()))
+    removal = RemovalService(world.alice, home, Mock(), AsyncMock(return_value=set()))
     request = control_pb2.RemoveMemberRequest(member="bob", really=True)
     command = asyncio.create_task(removal.remove_member(Caller(None), request))
     await asyncio.to_thread(begun.wait, 20)
@@ -536,12 +542,12 @@ async def test_a_deputy_takes_over_again_after_an_older_backup_was_restored(worl
     world.federation.sync()
     take_over(bob.writer, root_key_of(bob.writer))
     bob = world.federation.restart("bob")
-    admission, answers = world.service("bob").admission, AsyncMock(return_value=True)
+    answers = AsyncMock(return_value=True)
     with pytest.raises(Refused) as refused:
-        admission.check_signs()
-    service = DeputyService(bob, world.home("bob"), admission, answers, AsyncMock(return_value=[]), lambda: None)
+        check_holds_root(bob)
+    service = DeputyService(bob, world.home("bob"), answers, AsyncMock(return_value=[]), lambda: None)
     await service.take_over(Caller(None), control_pb2.TakeOverRequest())
-    assert admission.holds_root()
+    assert holds_root(bob)
     assert "take-over" in refused.value.hint
 
 

@@ -11,7 +11,7 @@ import pytest
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, Credentials, generate_leaf_key
 from collective.net.data.responses import QuickHandler
-from collective.net.methods import COORDINATOR_DATA, NODE_DATA, RPC, Method, Who, for_guests, guarded, who_is
+from collective.net.methods import COORDINATOR_DATA, GUEST, NODE_DATA, RPC, Method, Who, guarded, who_is
 from collective.wire import admission_pb2, lane_pb2
 
 ALICE = "alice.media.collective"
@@ -55,14 +55,9 @@ def test_a_handler_without_callers_stops_the_start() -> None:
         guarded({lane_pb2.LANE_DELETE: answer}, COORDINATOR_DATA, ALICE)
 
 
-def test_guests_are_answered_what_the_table_names() -> None:
-    """And those are the questions that there are."""
+def test_the_table_names_every_question_of_guests() -> None:
     questions = admission_pb2.GuestRequest.DESCRIPTOR.oneofs_by_name["question"].fields
-    answers = dict.fromkeys([field.name for field in questions], answer)
-    assert for_guests(answers) is answers
-    for wrong in ({**answers, "members": answer}, {"join": answer}):
-        with pytest.raises(Misconfigured, match="answered to guests"):
-            for_guests(wrong)
+    assert GUEST.keys() == {field.name for field in questions}
 
 
 def test_a_client_is_what_it_was_enrolled_for(park: Any) -> None:

@@ -954,7 +954,7 @@ async def test_no_copy_is_deleted_for_one_that_is_not_confirmed(world: World, ca
 
 async def test_a_removal_warns_of_files_whose_other_copies_are_not_confirmed(world: World) -> None:
     unconfirmed = AsyncMock(side_effect=[{ALICE}, {ALICE, CAROL}])
-    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), Mock(), unconfirmed)
+    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), unconfirmed)
     request = control_pb2.RemoveMemberRequest(member=BOB)
     assert "lost" not in str(await removal.remove_member(Mock(), request))
     assert "3 of your files may be lost" in str(await removal.remove_member(Mock(), request))
@@ -966,7 +966,7 @@ async def test_a_removal_lists_only_the_files_that_depend_on_the_member(world: W
     placements = [feed_pb2.Placement(version_id=version, members=[ALICE]) for version in world.versions[1:]]
     world.alice.writer.append_store(world.store, feed_pb2.StorePublic(placements=placements))
     overflow.leave(world.alice.writer, (world.store, world.versions[0]), [BOB])
-    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), Mock(), AsyncMock(return_value={ALICE}))
+    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), AsyncMock(return_value={ALICE}))
     reply = await removal.remove_member(Mock(), control_pb2.RemoveMemberRequest(member=BOB))
     (line,) = (line for line in reply.means if "lost" in line)
     assert "1 of your files" in line

@@ -17,7 +17,6 @@ from collective.admission.member_keys import HomeKeys, open_home_keys
 from collective.admission.offline_join import OfflineJoinService, join_with_bundle, make_join_request
 from collective.admission.recovery import RecoveryService
 from collective.admission.removal import RemovalService
-from collective.admission.succession import SuccessionService
 
 __all__ = [
     "AdmittingHome",
@@ -30,7 +29,6 @@ __all__ = [
     "OfflineJoinService",
     "RecoveryService",
     "RemovalService",
-    "SuccessionService",
     "found_federation",
     "join_with_bundle",
     "make_join_request",

@@ -12,7 +12,8 @@ from cryptography import x509
 from google.protobuf.message import Message
 
 from collective.catalog import Catalog
-from collective.core.address import named_member
+from collective.core.address import member_identity, named_member
+from collective.core.errors import Refused
 from collective.core.observe import Observer
 from collective.core.tasks import finish
 from collective.identity import fingerprint
@@ -65,3 +66,18 @@ class AdmittingHome:
         return admission_pb2.CreateInviteReply(
             code=code, places=places, expires_milliseconds=terms.expires_milliseconds
         )
+
+
+def holds_root(catalog: Catalog) -> bool:
+    """Whether this home admits members itself."""
+    return catalog.writer.writes("root", "")
+
+
+def check_holds_root(catalog: Catalog) -> None:
+    """Raises: Refused where another home admits and removes members."""
+    if not holds_root(catalog):
+        state = catalog.reader.root_state()
+        hint = f"{member_identity(state.signer)}'s home does it"
+        if state.signer == catalog.own_domain and state.signer in state.deputies:
+            hint = "get it back: collective federation take-over"
+        raise Refused("this home does not hold the federation's root key", hint)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from collective.admission.admitting_home import AdmittingHome
-from collective.admission.offline_join import OfflineJoinService
+from collective.admission.admitting_home import AdmittingHome, check_holds_root, holds_root
 from collective.catalog import Catalog
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
 from collective.core.address import member_identity
@@ -23,14 +22,13 @@ class DeputyService:
 
     catalog: Catalog
     home: AdmittingHome
-    admission: OfflineJoinService
     answers: Callable[[str], Awaitable[bool]]
     collect: Callable[[], Awaitable[list[str]]]
     renew: Callable[[], None]
 
     async def add(self, caller: Caller, request: control_pb2.AddDeputyRequest) -> control_pb2.AddDeputyReply:
         """Give a member's home the root's key, for good. Raises: Refused, NotFound."""
-        self.admission.check_signs()
+        check_holds_root(self.catalog)
         domain = self.home.domain_of(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home has the root key itself", "name another member")
@@ -42,7 +40,7 @@ class DeputyService:
     async def take_over(self, caller: Caller, request: control_pb2.TakeOverRequest) -> control_pb2.TakeOverReply:
         """Admit and remove members at this home from now on. Raises: Refused while the home that does it answers, or
         when this one is no deputy."""
-        if self.admission.holds_root():
+        if holds_root(self.catalog):
             raise Refused("this home admits members already")
         key = root_key_of(self.catalog.writer)
         silent = await self.collect()  # first: another deputy may have taken over

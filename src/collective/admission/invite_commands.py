@@ -1,4 +1,4 @@
-"""The commands of a home's owner about invites: create, list and revoke them, and confirm who joined."""
+"""The commands of a home's owner about invites: create, list and revoke them, confirm who joined, name a successor."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from collective.core.errors import Conflict, Refused
 from collective.identity import check_member_domain
 from collective.identity.invite_code import new_invite
 from collective.net.methods import Caller
-from collective.wire import admission_pb2
+from collective.wire import admission_pb2, feed_pb2
 
 DEFAULT_LIFETIME_SECONDS = 2 * 86400
 MIN_LIFETIME_SECONDS = 60
 MAX_LIFETIME_SECONDS = 30 * 86400
 MAX_USES = 20
 MAX_GRANTS = 32
+SUCCESSOR_LIFETIME_SECONDS = 86_400  # the home that admits members may be away for some hours
+EVERY_RIGHT = (feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE, feed_pb2.SHARE)
 
 
 @dataclass(frozen=True)
@@ -37,9 +39,39 @@ class InviteCommands:
         """A code that admits one home, or a few. It is shown once and kept nowhere."""
         if len(request.grants) > MAX_GRANTS:
             raise Refused(f"an invite names {MAX_GRANTS} DataStores at most", "grant the others later")
-        return await self.issue(request)
+        return await self._issue(request)
 
-    async def issue(self, request: admission_pb2.CreateInviteRequest) -> admission_pb2.CreateInviteReply:
+    async def hand_over(
+        self, caller: Caller, request: admission_pb2.HandOverRequest
+    ) -> admission_pb2.CreateInviteReply:
+        """Let a stolen home, which was recovered for this, go on under another name: an invite with all rights for the
+        successor alone, and a notice that asks the root holder to remove this member. The successor then adopts its
+        DataStores (transfer/api/control). Raises: Refused (the thief can admit members), Conflict (a taken name).
+        """
+        catalog, own = self.catalog, self.catalog.own_domain
+        if catalog.writer.own.root_key is not None or own in catalog.reader.root_state().deputies:
+            raise Refused(
+                "the federation's root key was in the stolen home: whoever has it can admit members",
+                "found a new federation with your friends, and bring this home's files there",
+            )
+        grants = [
+            admission_pb2.InviteGrant(path=store.path, rights=EVERY_RIGHT)
+            for store in catalog.reader.own_datastores()
+            if not store.is_deleted
+        ]
+        asked = admission_pb2.CreateInviteRequest(
+            for_domain=request.successor, lifetime_seconds=SUCCESSOR_LIFETIME_SECONDS, grants=grants
+        )
+        invite = await self._issue(asked)
+        notice = feed_pb2.RecoveryNotice(
+            member_domain=own,
+            wall_milliseconds=int(catalog.clock.wall() * 1000),
+            successor=self.home.domain_of(request.successor),
+        )
+        await self.home.publish(catalog, notice)
+        return invite
+
+    async def _issue(self, request: admission_pb2.CreateInviteRequest) -> admission_pb2.CreateInviteReply:
         """As `create`, with as many grants as fit into the terms."""
         terms = self._terms(request)
         code, invite = new_invite(terms)

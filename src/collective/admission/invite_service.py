@@ -8,15 +8,15 @@ Every step may be repeated: the same request gets the same admission, and counts
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from hashlib import sha256
+from typing import assert_never
 
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import DecodeError
 
-from collective.admission.admitting_home import AdmittingHome
+from collective.admission.admitting_home import AdmittingHome, check_holds_root, holds_root
 from collective.admission.enrolment import EnrolmentService
 from collective.admission.offline_join import OfflineJoinService, parse_form, read_csr
 from collective.admission.recovery import RecoveryService
@@ -25,11 +25,10 @@ from collective.catalog.invites import Invitation, check_usable, find_invites, n
 from collective.core.address import member_identity, validate_domain
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable, kind_name
 from collective.identity.invite_code import check_join_signature
-from collective.net.methods import Caller, for_guests
+from collective.net.methods import GUEST, Caller
 from collective.wire import admission_pb2, feed_pb2
 
 Forward = Callable[[str, admission_pb2.AdmitRequest], Awaitable[admission_pb2.AdmitReply]]
-GuestAnswer = Callable[[admission_pb2.GuestRequest, admission_pb2.GuestReply], Awaitable[None]]
 
 
 @dataclass(frozen=True)
@@ -53,11 +52,7 @@ class InviteService:
             wall_milliseconds=int(self.catalog.clock.wall() * 1000),
         )
         try:
-            question = admission_pb2.GuestRequest.FromString(raw)
-            answer = self._answers.get(question.WhichOneof("question") or "")
-            if answer is None:
-                raise Refused("this home does not know this kind of request", "use the same version as the inviter")
-            await answer(question, reply)
+            await self._fill(reply, admission_pb2.GuestRequest.FromString(raw))
         except CollectiveError as error:
             self.home.observer.warning("guest.not_admitted", reason=error.message)
             shown = error.for_others()
@@ -68,31 +63,25 @@ class InviteService:
             reply.error.CopyFrom(admission_pb2.GuestError(kind="Corrupt", message="the question cannot be read"))
         return reply.SerializeToString()
 
-    @cached_property
-    def _answers(self) -> Mapping[str, GuestAnswer]:
-        return for_guests(
-            {
-                "invite_id": self._tell_terms,
-                "join": self._join,
-                "renew": self._renew,
-                "authorities": self._tell_authorities,
-                "first_entries": self._take_first_entries,
-            }
-        )
-
-    async def _tell_terms(self, question: admission_pb2.GuestRequest, reply: admission_pb2.GuestReply) -> None:
-        reply.invites.extend(found.invite for found in self._open_invites(question.invite_id))
-
-    async def _renew(self, question: admission_pb2.GuestRequest, reply: admission_pb2.GuestReply) -> None:
-        reply.enrolment.CopyFrom(self.enrolment.renew(question.renew))
-
-    async def _tell_authorities(self, question: admission_pb2.GuestRequest, reply: admission_pb2.GuestReply) -> None:
-        for member in self.catalog.reader.members():
-            if member.domain == question.authorities:
-                reply.member_ca_certificate = member.ca_certificate.public_bytes(Encoding.DER)
-
-    async def _take_first_entries(self, question: admission_pb2.GuestRequest, reply: admission_pb2.GuestReply) -> None:
-        await self.take_entries("a new member", question.first_entries.feed_id, question.first_entries.entries)
+    async def _fill(self, reply: admission_pb2.GuestReply, question: admission_pb2.GuestRequest) -> None:
+        kind = question.WhichOneof("question")
+        if kind is None or kind not in GUEST:
+            raise Refused("this home does not know this kind of request", "use the same version as the inviter")
+        match kind:
+            case "invite_id":
+                reply.invites.extend(found.invite for found in self._open_invites(question.invite_id))
+            case "join":
+                await self._join(reply, question.join)
+            case "renew":
+                reply.enrolment.CopyFrom(self.enrolment.renew(question.renew))
+            case "authorities":
+                for member in self.catalog.reader.members():
+                    if member.domain == question.authorities:
+                        reply.member_ca_certificate = member.ca_certificate.public_bytes(Encoding.DER)
+            case "first_entries":
+                await self.take_entries("a new member", question.first_entries.feed_id, question.first_entries.entries)
+            case _:
+                assert_never(kind)
 
     def _open_invites(self, invite_id: bytes) -> list[Invitation]:
         found = find_invites(self.catalog.reader, invite_id)
@@ -105,8 +94,7 @@ class InviteService:
             check_usable(self.catalog.reader, found[0], found[0].terms.for_domain, now)
         return found
 
-    async def _join(self, question: admission_pb2.GuestRequest, reply: admission_pb2.GuestReply) -> None:
-        join = question.join
+    async def _join(self, reply: admission_pb2.GuestReply, join: admission_pb2.SignedJoin) -> None:
         asked = parse_form(admission_pb2.JoinRequest(), join.request, "join request")
         if (machine := self.enrolment.find(asked.invite.invite_id)) is not None:
             if machine.terms.HasField("recovery"):
@@ -117,7 +105,7 @@ class InviteService:
         _check_signed(self.catalog, join)
         arrived = await self.catalog.change(note_arrival, join.request, reply.wall_milliseconds)
         request = admission_pb2.AdmitRequest(join=join, arrived_milliseconds=arrived)
-        if self.admission.holds_root():
+        if holds_root(self.catalog):
             reply.bundle = await self.admit(request)
             return
         signer = self.catalog.reader.root_state().signer
@@ -149,10 +137,10 @@ class InviteService:
 
     async def admit_for_member(self, caller: Caller, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:
         """A member's coordinator passes a guest's request on."""
-        if not self.admission.holds_root() and not request.passed_on:  # earlier versions ask the founder
+        if not holds_root(self.catalog) and not request.passed_on:  # earlier versions ask the founder
             request.passed_on = True
             return await self.forward(self.catalog.reader.root_state().signer, request)
-        self.admission.check_signs()
+        check_holds_root(self.catalog)
         return admission_pb2.AdmitReply(bundle=await self.admit(request))
 
 

@@ -7,7 +7,6 @@ to it. It could not relay the request to another federation either: the request 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -38,6 +37,7 @@ from collective.identity import (
 )
 from collective.identity.invite_code import InviteKeys
 from collective.identity.renewal import read_successor
+from collective.net.tls import Chain
 from collective.wire import admission_pb2
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 300.0
@@ -47,8 +47,6 @@ PURPOSES = {
     "component": ("this code enrols a machine of its maker's home", "there: collective enroll --token CODE"),
     "recovery": ("this code brings a lost home back", "there: collective recover --code CODE"),
 }
-
-Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]
 
 
 @dataclass(frozen=True)
@@ -176,16 +174,17 @@ def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admissi
         raise Misconfigured(f"{path} is not the key of a machine", "choose another --home")
     if not path.exists():
         save_private_key(path, key)
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    csr = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, SHA256())
-    return _signed(keys, offer, csr, "")
+    return _signed(keys, offer, _machine_csr(name, key), "")
 
 
 def request_to_recover(keys: InviteKeys, offer: Offer) -> admission_pb2.SignedJoin:
     """The signed question for a lost home's key backup; every repetition of it is to send the same bytes."""
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "recovery")])
-    csr = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(generate_leaf_key(), SHA256())
-    return _signed(keys, offer, csr, "")
+    return _signed(keys, offer, _machine_csr("recovery", generate_leaf_key()), "")
+
+
+def _machine_csr(name: str, key: EllipticCurvePrivateKey) -> x509.CertificateSigningRequest:
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    return x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, SHA256())
 
 
 def take_new_key(directory: Path, name: str) -> None:

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from dataclasses import dataclass
 
+from collective.admission.admitting_home import holds_root
 from collective.catalog import Catalog, HeldHere, holdings
 from collective.catalog.commit import outbox
 from collective.catalog.retention.unneeded_chunks import leaving
@@ -91,7 +92,7 @@ class LeaveService:
             yield f"not arrived at {member_identity(owner)}, until you come back: {format_count(count, 'change')}"
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"
-        if self.catalog.writer.writes("root", ""):
+        if holds_root(self.catalog):
             deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""
             until = f"until you return{deputy}"
             yield f"the federation's root key lies in this home: no member can be admitted or removed {until}"

@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from google.protobuf.message import DecodeError
 
-from collective.admission.admitting_home import AdmittingHome
+from collective.admission.admitting_home import AdmittingHome, check_holds_root
 from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed, name_is_taken
 from collective.admission.member_keys import furnish, open_home_keys, request_member_ca, request_with_key
 from collective.catalog import Catalog
-from collective.core.address import member_identity, named_member, validate_label
+from collective.core.address import named_member, validate_label
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
 from collective.identity import (
     MemberAuthority,
@@ -115,7 +115,7 @@ class OfflineJoinService:
 
     async def bundle(self, caller: Caller, request: control_pb2.BundleRequest) -> control_pb2.BundleReply:
         """Admit a member and answer with its bundle. Repeating it for the same request gives the same admission."""
-        self.check_signs()
+        check_holds_root(self.catalog)
         key, asked = None, admission_pb2.JoinRequest()
         if request.join_request:
             asked = parse_form(admission_pb2.JoinRequest(), request.join_request, "join request")
@@ -129,19 +129,6 @@ class OfflineJoinService:
         bundle = self.bundle_for(domain, await self.admit_member(domain, csr))
         self.learn(domain, asked.endpoints)
         return _with_key(bundle, key) if key else control_pb2.BundleReply(bundle=bundle.SerializeToString())
-
-    def holds_root(self) -> bool:
-        """Whether this home admits members itself."""
-        return self.catalog.writer.writes("root", "")
-
-    def check_signs(self) -> None:
-        """Raises: Refused where another home admits and removes members."""
-        if not self.holds_root():
-            state = self.catalog.reader.root_state()
-            hint = f"{member_identity(state.signer)}'s home does it"
-            if state.signer == self.catalog.own_domain and state.signer in state.deputies:
-                hint = "get it back: collective federation take-over"
-            raise Refused("this home does not hold the federation's root key", hint)
 
     def bundle_for(self, domain: str, ca: x509.Certificate) -> admission_pb2.Bundle:
         """What an admitted member's home begins with."""

@@ -13,9 +13,8 @@ from typing import Protocol
 
 from google.protobuf.message import Message
 
-from collective.admission.admitting_home import AdmittingHome
+from collective.admission.admitting_home import AdmittingHome, check_holds_root
 from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_keys
-from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.enrolments import forget_enrolment
 from collective.catalog.feeds.store_keys import key_recipients
@@ -40,7 +39,6 @@ class RemovalService:
 
     catalog: Catalog
     home: AdmittingHome
-    admission: OfflineJoinService
     nodes: StorageNodes
     unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
 
@@ -48,7 +46,7 @@ class RemovalService:
         self, caller: Caller, request: control_pb2.RemoveMemberRequest
     ) -> control_pb2.RemoveMemberReply:
         """Say what removing a member means; with `really`, do it. Raises: NotFound, Refused."""
-        self.admission.check_signs()
+        check_holds_root(self.catalog)
         domain = self._domain(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home cannot remove itself", "to leave: collective federation leave")

@@ -5,7 +5,7 @@
     the new home --joins, and can read everything--> the old member's home is deleted here
 
 An interrupted attempt goes on where it was. What is left to do is said in the old member's feed: whoever admits members
-removes that member, and then the successor adopts its DataStores (admission/succession, transfer/api/control).
+removes that member, and then the successor adopts its DataStores (admission/invite_commands, transfer/api/control).
 """
 
 from __future__ import annotations

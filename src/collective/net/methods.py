@@ -1,8 +1,9 @@
 """Every call that a coordinator or a storage node answers: who may make it, and what he can learn, spend and change.
 
 Servers take from here who may call: for gRPC `rpc/server`, for data connections `guarded`, for callers without
-a certificate `for_guests`. A method that is not listed is not answered. What a call concerns (a DataStore, a version)
-is judged by its handler; `needs` says by which right. `docs/protocol/callers.md` is written from these tables.
+a certificate `admission/invite_service`. A method that is not listed is not answered. What a call concerns (a
+DataStore, a version) is judged by its handler; `needs` says by which right. `docs/protocol/callers.md` is written from
+these tables.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
 from functools import reduce
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from typing_extensions import Buffer
 
@@ -333,16 +334,6 @@ GUEST: Mapping[str, Method] = {
 }
 """Questions that callers without a certificate may ask a coordinator's data port, 30 a minute of an address. Every
 answer has the root certificate and this home's time."""
-
-
-Answers = TypeVar("Answers", bound=Mapping[str, object])
-
-
-def for_guests(answers: Answers) -> Answers:
-    """What answers guests, by question. Raises: Misconfigured (the table has others)."""
-    if different := answers.keys() ^ GUEST.keys():
-        raise Misconfigured(f"the table of calls and what is answered to guests differ in {sorted(different)}")
-    return answers
 
 
 def guarded(

@@ -16,7 +16,6 @@ from collective.admission import (
     OfflineJoinService,
     RecoveryService,
     RemovalService,
-    SuccessionService,
 )
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.daemon.audit_log import AuditedObserver, AuditLog
@@ -67,10 +66,8 @@ class Membership:
             catalog, home, admission, enrolment, recovery, forward=self._forward, take_entries=taker.take
         )
         """Answers homes that have an invite and no certificate yet."""
-        removal = RemovalService(catalog, home, admission, withdrawal, withdrawal.unconfirmed)
-        deputies = DeputyService(
-            catalog, home, admission, self._can_be_asked, self._collect_root_feed, context.certificates.renew
-        )
+        removal = RemovalService(catalog, home, withdrawal, withdrawal.unconfirmed)
+        deputies = DeputyService(catalog, home, self._can_be_asked, self._collect_root_feed, context.certificates.renew)
         leaving = LeaveService(
             catalog,
             context.home.note_left,
@@ -90,7 +87,7 @@ class Membership:
             "ConfirmMember": invites.confirm,
             "SetRecoveryKey": recovery.set_key,
             "AllowRecovery": recovery.allow,
-            "HandOver": SuccessionService(invites).hand_over,
+            "HandOver": invites.hand_over,
             "Leave": leaving.leave,
             "RemoveMember": removal.remove_member,
             "AddDeputy": deputies.add,
