@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import socket
-import ssl
 from collections.abc import Awaitable, Callable
 
 from collective.core.clock import Clock
@@ -28,7 +27,7 @@ GREETINGS_OF_ONE_NETWORK = 128  # ten homes behind one address that all begin an
 Greet = Callable[[socket.socket, str], Awaitable[None]]
 """(connection whose first byte is here, address that it comes from): returns when the caller is known.
 
-May raise CollectiveError, OSError and SSLError, and is cancelled when it takes too long; the connection is closed then.
+May raise CollectiveError and OSError, and is cancelled when it takes too long; the connection is closed then.
 """
 
 
@@ -109,7 +108,7 @@ class Acceptor:
         except ConnectionError:  # as a caller does that has reached this home at another address meanwhile
             arrived.close()
             self._events.info("lane.hung_up", address=address)
-        except (CollectiveError, OSError, ssl.SSLError, TimeoutError) as error:
+        except (CollectiveError, OSError) as error:
             arrived.close()
             reason = f"handshake: {error}" if str(error) else "it did not say in time whose it is"
             self._events.warning("lane.refused", reason=reason, address=address)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
-from functools import reduce
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from typing_extensions import Buffer
@@ -60,10 +60,14 @@ def who_is(identity: PeerIdentity, own_domain: str) -> Who:
     kind = KINDS.get(identity.kind, NOBODY)
     if identity.member_domain != own_domain:
         return kind & OTHERS
-    lacking = [who for word, who in CAPABILITIES.items() if word not in identity.capabilities]
-    return reduce(lambda found, who: found & ~who, lacking, kind & ~OTHERS)
+    who = kind & ~OTHERS
+    for word, enrolled in CAPABILITIES.items():
+        if word not in identity.capabilities:
+            who &= ~enrolled
+    return who
 
 
+@lru_cache(maxsize=1024)  # a film asks a hundred times a second
 def check_caller(identity: PeerIdentity, own_domain: str, callers: Who) -> None:
     """Raises: Refused, when the component is none of `callers`."""
     who = who_is(identity, own_domain)
@@ -346,24 +350,15 @@ def guarded(
 
 
 def _guarded(handler: DataHandler, callers: Who, own_domain: str) -> DataHandler:
-    known: set[object] = set()  # a film asks a hundred times a second
-
-    def judge(caller: DataCaller) -> None:
-        peer = caller.peer
-        kind = peer.kind, peer.member_domain == own_domain, *(word in peer.capabilities for word in CAPABILITIES)
-        if kind not in known:
-            check_caller(peer, own_domain, callers)
-            known.add(kind)
-
     async def answer(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
-        judge(caller)
+        check_caller(caller.peer, own_domain, callers)
         return await handler(caller, head, body)
 
     if not isinstance(handler, QuickHandler):
         return answer
 
     def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> QuickReply:
-        judge(caller)
+        check_caller(caller.peer, own_domain, callers)
         return handler.at_once(caller, head, body, room)
 
     return QuickHandler(at_once, answer)

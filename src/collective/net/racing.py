@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from aiohappyeyeballs import start_connection
@@ -61,3 +62,13 @@ async def open_socket(host: str, port: int) -> socket.socket:
     """A TCP connection to whichever address of the host answers first, both families in turn. Raises: OSError."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return await start_connection(found[:MAX_ADDRESSES], happy_eyeballs_delay=STAGGER_SECONDS)
+
+
+@contextmanager
+def closing_on_error(opened: socket.socket) -> Iterator[socket.socket]:
+    """Close the socket if the block fails or is cancelled, as an attempt is that loses its race."""
+    try:
+        yield opened
+    except BaseException:
+        opened.close()
+        raise

@@ -151,7 +151,7 @@ async def ask_first_as_guest(
         except elsewhere as error:
             failure = error
         except ValueError:
-            failure = Corrupt(f"{_spoken(*connection.place)} does not answer as a coordinator does")
+            failure = Corrupt(f"{_home_at(*connection.place)} does not answer as a coordinator does")
     raise failure or Unreachable("no address of a home that could be asked is known")
 
 
@@ -166,7 +166,7 @@ class _Connection:
 
     async def ask(self, question: bytes) -> bytes:
         """The answer; then the connection is closed. Raises: Unreachable, Corrupt."""
-        who = _spoken(*self.place)
+        who = _home_at(*self.place)
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
                 self.writer.write(LENGTH.pack(len(question)) + question)
@@ -179,13 +179,13 @@ class _Connection:
                 f"{who} closed the connection",
                 "name its data port, usually 8002; or it was asked too often: try again in a minute",
             ) from error
-        except (OSError, ssl.SSLError, TimeoutError) as error:
+        except OSError as error:
             raise handshake_error(error, who) from error
         finally:
             self.abort()
 
     def abort(self) -> None:
-        """Close it without the closing words of TLS, which a home that hangs would not answer."""
+        """Close it without TLS's close_notify, which a home that hangs would not answer."""
         self.writer.transport.abort()
 
 
@@ -199,14 +199,14 @@ async def _connect(host: str, port: int) -> _Connection:
             reader, writer = await asyncio.open_connection(
                 sock=await open_socket(host, port), ssl=context, server_hostname=host
             )
-    except (OSError, ssl.SSLError, TimeoutError) as error:
-        raise handshake_error(error, _spoken(host, port)) from error
+    except OSError as error:
+        raise handshake_error(error, _home_at(host, port)) from error
     chain = peer_chain(writer.get_extra_info("ssl_object"))
     if chain is None:
         writer.transport.abort()
-        raise Corrupt(f"{_spoken(host, port)} shows no certificate")
+        raise Corrupt(f"{_home_at(host, port)} shows no certificate")
     return _Connection((host, port), reader, writer, chain)
 
 
-def _spoken(host: str, port: int) -> str:
+def _home_at(host: str, port: int) -> str:
     return f"the home at {host}:{port}"

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from collective.core.sizes import MIB
 
 SPARE_BYTES = 32 * MIB  # memory of answers, kept while it is used; by a server for all its connections together
-SHUTDOWN_SECONDS = 1.0  # for the closing words of TLS
+SHUTDOWN_SECONDS = 1.0  # for TLS's close_notify
 
 
 @dataclass(frozen=True)

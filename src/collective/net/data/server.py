@@ -52,7 +52,7 @@ class DataServer:
         self._arrivals = arrivals
         self._credentials = credentials
         self._guests = guests
-        self._context, self._chain_pem = self._tls(credentials), credentials.chain_pem
+        self._context, self._chain_pem = self._tls(), credentials.chain_pem
         self._acceptor = Acceptor(self._greet, limits.greeting_seconds, clock, observer)
         self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" when it was refused
         self._requests = RequestMemory()
@@ -84,15 +84,15 @@ class DataServer:
         if self._arrivals is not None and await self._arrivals.claim(arrived):
             return
         if self._chain_pem is not self._credentials.chain_pem:  # renewed
-            self._context, self._chain_pem = self._tls(self._credentials), self._credentials.chain_pem
+            self._context, self._chain_pem = self._tls(), self._credentials.chain_pem
         transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
             lambda: _Handshake(self._hand_over), arrived, ssl=self._context, ssl_shutdown_timeout=SHUTDOWN_SECONDS
         )
         if self._calls is not None and _is_grpc(transport.get_extra_info("ssl_object")):
             await self._calls(transport, address)
 
-    def _tls(self, credentials: Credentials) -> ssl.SSLContext:
-        context = server_context(credentials)
+    def _tls(self) -> ssl.SSLContext:
+        context = server_context(self._credentials)
         if self._calls is not None:
             context.set_alpn_protocols([GRPC])
         return context

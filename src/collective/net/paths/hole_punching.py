@@ -16,6 +16,7 @@ import socket
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.endpoints import join_host_port, parse_host_port
 from collective.net.port_mapping.public import is_public
+from collective.net.racing import closing_on_error
 
 DIAL_SECONDS = 3.0
 MOST_TRIES = 80
@@ -70,13 +71,9 @@ async def punch_hole(own_port: int, host: str, port: int) -> socket.socket:
 
 
 async def _dial(family: int, own_port: int, address: tuple[object, ...]) -> socket.socket:
-    attempt = socket.socket(family, socket.SOCK_STREAM)
-    try:
+    with closing_on_error(socket.socket(family, socket.SOCK_STREAM)) as attempt:
         attempt.setblocking(False)
         attempt.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         attempt.bind(("", own_port))
         await asyncio.get_running_loop().sock_connect(attempt, address)
-    except BaseException:
-        attempt.close()
-        raise
     return attempt

@@ -21,7 +21,7 @@ from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.paths.connector import LOCAL_PROXY, Connector
-from collective.net.racing import first_to_succeed
+from collective.net.racing import closing_on_error, first_to_succeed
 from collective.transfer.peers.reverse_client import ReverseClient
 from collective.transfer.peers.reverse_server import ReverseServer
 from collective.wire import feed_pb2, lane_pb2
@@ -84,14 +84,11 @@ class NatTraversal:
 
     async def _forwarded(self, peer: FederatedAddress, place: str) -> socket.socket:
         opened = await self._unless_resting(self.client.forward_to, peer, place)
-        try:
+        with closing_on_error(opened):
             punching = peer.domain, f"both-dial/{place.partition('/')[2]}"
             if self._rest(punching)[0].until <= self.clock.monotonic():
                 await asyncio.sleep(HEAD_START_SECONDS)
                 self._failed(punching, "both homes dialled, and did not meet soon")
-        except BaseException:
-            opened.close()
-            raise
         return opened
 
     async def _unless_resting(self, ask: Ask, peer: FederatedAddress, place: str) -> socket.socket:

@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.net.calls import OPEN_TUNNEL
 from collective.net.data.arrivals import greeting
 from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
+from collective.net.racing import closing_on_error
 from collective.net.tls import handshake_error, keep_socket_alive
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import lane_pb2
@@ -62,11 +63,7 @@ async def _open(coordinators: PeerCalls, member: str, node_address: str) -> sock
         raise Unreachable(f"{member} does not answer")
     if reply is None:
         raise Unreachable(f"{member} has to upgrade, or to forward the port of its node")
-    opened = await connector.open(coordinator, place)
-    try:
+    with closing_on_error(await connector.open(coordinator, place)) as opened:
         keep_socket_alive(opened)
         await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))
-    except BaseException:
-        opened.close()
-        raise
     return opened

@@ -26,7 +26,7 @@ from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, is_set_within
 from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT
 from collective.net.data.arrivals import greeting
 from collective.net.data.connection import DataConnection
@@ -35,7 +35,7 @@ from collective.net.data.silence import report_of
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import join
 from collective.net.paths.hole_punching import open_from_own_port, punch_hole, receive_address
-from collective.net.racing import first_to_succeed, open_socket
+from collective.net.racing import closing_on_error, first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
 from collective.transfer.peers.dialing import Dial
 from collective.wire import lane_pb2
@@ -120,9 +120,7 @@ class ReverseClient:
                         self._pauses[member].begin(now + CALL_SECONDS)
                         self._tasks.start(self._wait_at(member, places))
                 self._look.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(up_to(STALL_SECONDS if self._ends else LOOK_SECONDS)):
-                        await self._look.wait()
+                await is_set_within(self._look, up_to(STALL_SECONDS if self._ends else LOOK_SECONDS))
         finally:
             await self._tasks.cancel()
 
@@ -329,14 +327,12 @@ async def _punch(helper: socket.socket) -> socket.socket:
 async def _connect(place: str, token: bytes, *, to_punch: bool = False) -> socket.socket:
     """A new connection to a data port, which begins with the token that it was asked for with. `to_punch`: from a port
     from which a third home can be dialled afterwards. Raises: Unreachable."""
-    opened: socket.socket | None = None
+    dial = open_from_own_port if to_punch else open_socket
     try:
         async with asyncio.timeout(CALL_SECONDS):
-            opened = await (open_from_own_port if to_punch else open_socket)(*parse_host_port(place))
-            keep_socket_alive(opened)
-            await asyncio.get_running_loop().sock_sendall(opened, greeting(token))
-    except (OSError, TimeoutError, Misconfigured) as error:
-        if opened is not None:
-            opened.close()
+            with closing_on_error(await dial(*parse_host_port(place))) as opened:
+                keep_socket_alive(opened)
+                await asyncio.get_running_loop().sock_sendall(opened, greeting(token))
+    except (OSError, Misconfigured) as error:
         raise Unreachable(f"cannot connect to {place}: {str(error) or 'no answer'}") from error
     return opened
