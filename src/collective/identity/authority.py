@@ -29,6 +29,8 @@ from collective.identity.certificates import (
     ComponentKind,
     federation_extensions,
     read_text_extension,
+    valid_from,
+    valid_until,
 )
 from collective.identity.keys import generate_signing_key, load_key_of, load_trust_anchor
 
@@ -92,27 +94,27 @@ class RootAuthority:
             raise Refused("the certificate request is not signed by its own key")
         if not isinstance(key := request.public_key(), Ed25519PublicKey):
             raise Refused("a member CA has an Ed25519 key", "make the request with: openssl genpkey -algorithm ed25519")
-        return self._member_certificate(domain, key, now, _begin(self.certificate))
+        return self._member_certificate(domain, key, now, valid_from(self.certificate))
 
     def is_due(self, now: float) -> bool:
         """Whether the root's certificate is to be signed again: half of its time is over, or it has not begun."""
-        return now < _begin(self.certificate) or now > _end(self.certificate) - ROOT_RENEWAL_SECONDS
+        return now < valid_from(self.certificate) or now > valid_until(self.certificate) - ROOT_RENEWAL_SECONDS
 
     def renewed(self, now: float) -> RootAuthority:
         """The same key and names for five more years."""
-        begins, ends = _begin(self.certificate), max(_end(self.certificate), now + ROOT_SECONDS)
+        begins, ends = valid_from(self.certificate), max(valid_until(self.certificate), now + ROOT_SECONDS)
         begins = begins if begins <= now else FIRST_MOMENT
         return RootAuthority(_root_certificate(self.federation_domain, self.key, begins, ends), self.key)
 
     def outlives(self, member_ca: x509.Certificate, now: float) -> bool:
         """Whether a member's CA is to be signed again: it would end sooner than the root lets it, or has not begun."""
-        return _end(member_ca) < _end(self.certificate) - MARGIN_SECONDS or now < _begin(member_ca)
+        return valid_until(member_ca) < valid_until(self.certificate) - MARGIN_SECONDS or now < valid_from(member_ca)
 
     def sign_again(self, member_ca: x509.Certificate, now: float) -> x509.Certificate:
         """The same CA for as long as the root lasts. Raises: Refused."""
         domain, key = read_text_extension(member_ca, OID_MEMBER_DOMAIN), member_ca.public_key()
         assert isinstance(key, Ed25519PublicKey)
-        begins = _begin(member_ca) if _begin(member_ca) <= now else _begin(self.certificate)
+        begins = valid_from(member_ca) if valid_from(member_ca) <= now else valid_from(self.certificate)
         return self._member_certificate(domain, key, now, begins)
 
     def _member_certificate(self, domain: str, key: Ed25519PublicKey, now: float, begins: float) -> x509.Certificate:
@@ -161,7 +163,7 @@ class MemberAuthority:
         if address.resource:
             raise Refused(f"{local_part!r} is a path; a component's name is one label, like node-02")
         validate_domain(address.dns_name())
-        begins = _begin(self.certificate)
+        begins = valid_from(self.certificate)
         builder = _builder(_name(str(address)), public_key, begins, now + lifetime_seconds, now, self.certificate)
         extensions = [x509.BasicConstraints(ca=False, path_length=None), _usage(ca=False)]
         if kind is not ComponentKind.SIGNING:
@@ -176,14 +178,6 @@ class MemberAuthority:
     def issue_signing(self, public_key: Ed25519PublicKey, now: float) -> x509.Certificate:
         """The certificate of the key that signs this member's feeds; it lives as long as the CA."""
         return self.issue(ComponentKind.SIGNING, "coord", public_key, now, math.inf)
-
-
-def _begin(certificate: x509.Certificate) -> float:
-    return certificate.not_valid_before_utc.timestamp()
-
-
-def _end(certificate: x509.Certificate) -> float:
-    return certificate.not_valid_after_utc.timestamp()
 
 
 def _root_certificate(domain: str, key: Ed25519PrivateKey, begins: float, ends: float) -> x509.Certificate:
@@ -206,8 +200,8 @@ def _builder(
 ) -> x509.CertificateBuilder:
     """Names, key, serial and times; ends before the issuer does (None: it signs itself). Raises: Refused."""
     if issuer is not None:
-        ends = min(ends, _end(issuer) - MARGIN_SECONDS)
-        if now < _begin(issuer):
+        ends = min(ends, valid_until(issuer) - MARGIN_SECONDS)
+        if now < valid_from(issuer):
             day = issuer.not_valid_before_utc.date()
             raise Refused(f"the issuer's certificate counts from {day} on", "check this machine's clock")
     if ends <= now:

@@ -57,7 +57,7 @@ def init_root(directory: Path, federation_domain: str, now: float) -> Written:
     """Make a federation's root. Raises: Refused (domain), Conflict (there is one), Misconfigured."""
     certificate_path, key_path = directory / "root-ca.crt", directory / "root-ca.key"
     root = RootAuthority.create(federation_domain, now)
-    _make_room(directory, (certificate_path, key_path))
+    _prepare_folder(directory, (certificate_path, key_path))
     save_private_key(key_path, root.key)
     save_certificate(certificate_path, root.certificate)
     return _written(root.federation_domain, root.certificate, certificate_path, key_path)
@@ -68,7 +68,7 @@ def request_member(directory: Path, member: str) -> Written:
     domain = member_domain(member) if "@" in member else validate_domain(member)
     request_path, key_path = (directory / f"{_label(domain)}-ca.{ending}" for ending in ("csr", "key"))
     key, request = MemberAuthority.create_request(domain)
-    _make_room(directory, (request_path, key_path))
+    _prepare_folder(directory, (request_path, key_path))
     save_private_key(key_path, key)
     write_public(request_path, request.public_bytes(Encoding.PEM))
     return Written(domain, (request_path, key_path), 0.0)
@@ -93,14 +93,14 @@ def sign_member(
     check_member_domain(domain, root.federation_domain, _members_in({root_directory, directory}))
     if request is not None:
         ca = root.sign_member(domain, request, now)
-        _make_room(directory, wanted)
+        _prepare_folder(directory, wanted)
         save_certificate(ca_path, ca)
         return [_written(domain, ca, ca_path)]
     ca_key, made = MemberAuthority.create_request(domain)
     authority = MemberAuthority(root.sign_member(domain, made, now), ca_key, root.certificate)
     leaf_key = generate_leaf_key()
     leaf = authority.issue(ComponentKind.COORDINATOR, COORDINATOR_NAME, leaf_key.public_key(), now)
-    _make_room(directory, wanted)
+    _prepare_folder(directory, wanted)
     save_private_key(ca_key_path, ca_key)
     save_certificate(ca_path, authority.certificate)
     save_private_key(leaf_key_path, leaf_key)
@@ -140,7 +140,7 @@ def sign_component(
     for path, certificate in beside:
         if path.exists() and load_certificate(path).public_key() != certificate.public_key():
             raise Conflict(f"{path} is of another member or federation", "choose another folder with --out")
-    _make_room(directory, (leaf_path, key_path), RENEW_HINT)
+    _prepare_folder(directory, (leaf_path, key_path), RENEW_HINT)
     for path, certificate in beside:
         save_certificate(path, certificate)
     save_private_key(key_path, key)
@@ -177,7 +177,7 @@ def _check_absent(files: Iterable[Path], hint: str = KEEP_HINT) -> None:
             raise Conflict(f"{path} is there already and is not overwritten", hint)
 
 
-def _make_room(directory: Path, files: Iterable[Path], hint: str = KEEP_HINT) -> None:
+def _prepare_folder(directory: Path, files: Iterable[Path], hint: str = KEEP_HINT) -> None:
     _check_absent(files, hint)
     if not directory.exists():
         ensure_private_directory(directory)
@@ -203,12 +203,12 @@ def _load_authority(directory: Path, member: str) -> MemberAuthority:
             continue
         certificate = load_certificate(certificate_path)
         found[read_text_extension(certificate, OID_MEMBER_DOMAIN)] = (certificate, key_path)
-    root_certificate = load_certificate(directory / FIRST_ROOT) if found else None
-    if root_certificate is None:
+    if not found:
         raise Misconfigured(
             f"there is no member CA with its key in {directory.absolute()}",
             "name the folder that holds it with --ca DIR, or the home with --home",
         )
+    root_certificate = load_certificate(directory / FIRST_ROOT)
     if not member and len(found) > 1:
         raise Refused(f"{directory.absolute()} holds the CAs of {', '.join(found)}", "say which with --member DOMAIN")
     domain = member_domain(member) if "@" in member else member.lower() or next(iter(found))

@@ -126,7 +126,7 @@ def read_identity(certificate: x509.Certificate) -> PeerIdentity:
         kind=kind,
         capabilities=frozenset(capabilities.split(",")) if capabilities else frozenset(),
         fingerprint=fingerprint(certificate),
-        not_after=certificate.not_valid_after_utc.timestamp(),
+        not_after=valid_until(certificate),
     )
 
 
@@ -176,3 +176,13 @@ def shown_fingerprint(certificate: x509.Certificate) -> str:
     """The first half of the fingerprint, for two people to compare."""
     digits = fingerprint(certificate).hex().upper()
     return ":".join(digits[at : at + 4] for at in range(0, 32, 4))
+
+
+def valid_from(certificate: x509.Certificate) -> float:
+    """In seconds since 1970."""
+    return certificate.not_valid_before_utc.timestamp()
+
+
+def valid_until(certificate: x509.Certificate) -> float:
+    """In seconds since 1970."""
+    return certificate.not_valid_after_utc.timestamp()

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from collective.core.errors import Refused
-from collective.identity.certificates import PeerIdentity, read_identity
+from collective.identity.certificates import PeerIdentity, read_identity, valid_from, valid_until
 from collective.identity.keys import (
     check_private_directory,
     load_certificate,
@@ -74,12 +74,12 @@ class Credentials:
     def count(self, now: float) -> bool:
         """Whether the whole chain counts at `now`, in seconds since 1970."""
         chain = (self.certificate, self.member_ca, self.root)
-        return all(one.not_valid_before_utc.timestamp() <= now < one.not_valid_after_utc.timestamp() for one in chain)
+        return all(valid_from(one) <= now < valid_until(one) for one in chain)
 
     def ends(self) -> dict[str, float]:
         """When the certificates of the chain end, in seconds since 1970; the component's by its kind."""
         chain = {str(self.identity.kind): self.certificate, "member-ca": self.member_ca, "root-ca": self.root}
-        return {name: certificate.not_valid_after_utc.timestamp() for name, certificate in chain.items()}
+        return {name: valid_until(certificate) for name, certificate in chain.items()}
 
     def _changed(self) -> None:
         for name in ("identity", "chain_pem", "root_pem"):

@@ -99,7 +99,7 @@ def write_public(path: Path, content: bytes) -> None:
     _replace(path, content, 0o644)
 
 
-def _close_line(path: Path) -> str:
+def _chmod_command(path: Path) -> str:
     """The command that closes this secret and all beside it: a copy from a USB stick has left every one open."""
     beside = [one for ending in SECRETS for one in path.parent.glob(ending) if one.stat().st_mode & 0o077]
     return f"chmod 600 {' '.join(quote(str(one)) for one in sorted({path, *beside}))}"
@@ -115,7 +115,7 @@ def read_private(path: Path) -> bytes:
         raise Misconfigured(f"{path} is missing", "restore it from a backup of the home") from None
     except OSError as error:
         raise Misconfigured(f"cannot read {path}: {error.strerror}") from error
-    raise Misconfigured(f"the secret {path} has mode {mode:04o} and can be read by others", _close_line(path))
+    raise Misconfigured(f"the secret {path} has mode {mode:04o} and can be read by others", _chmod_command(path))
 
 
 def save_private_key(path: Path, key: PrivateKey) -> None:

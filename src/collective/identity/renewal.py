@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.core.errors import CollectiveError, Refused
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
-from collective.identity.certificates import read_identity
+from collective.identity.certificates import read_identity, valid_from, valid_until
 from collective.identity.keys import (
     CURRENT_ROOT,
     load_certificate,
@@ -33,8 +33,7 @@ AUTHORITIES = ("member-ca", "root-ca", "root-ca-current", "signing")
 def is_due(certificate: x509.Certificate, now: float) -> bool:
     """Whether a component's certificate has a month left at `now` (since 1970), or has not begun: it was made while the
     clock was ahead."""
-    begins, ends = (time.timestamp() for time in (certificate.not_valid_before_utc, certificate.not_valid_after_utc))
-    return now < begins or now >= ends - RENEWED_SECONDS
+    return not valid_from(certificate) <= now < valid_until(certificate) - RENEWED_SECONDS
 
 
 def can_renew(directory: Path) -> bool:
@@ -48,9 +47,8 @@ def next_certificate(directory: Path, certificate: x509.Certificate, now: float)
     if not is_due(certificate, now):
         return None
     renewed = _renew(directory, certificate, now)
-    gained = renewed.not_valid_after_utc - certificate.not_valid_after_utc
-    begins = certificate.not_valid_before_utc.timestamp()
-    return renewed if gained.total_seconds() >= DAY_SECONDS or now < begins else None
+    gained_seconds = valid_until(renewed) - valid_until(certificate)
+    return renewed if gained_seconds >= DAY_SECONDS or now < valid_from(certificate) else None
 
 
 def _renew(directory: Path, certificate: x509.Certificate, now: float) -> x509.Certificate:

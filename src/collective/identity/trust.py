@@ -29,6 +29,8 @@ from collective.identity.certificates import (
     read_authority,
     read_identity,
     read_text_extension,
+    valid_from,
+    valid_until,
 )
 
 SPEAKING_KINDS = frozenset({ComponentKind.COORDINATOR, ComponentKind.NODE, ComponentKind.CLIENT})
@@ -206,9 +208,7 @@ class TrustStore:
         if (known := policy.authorities.get(identity.member_domain)) is not None:
             intermediates = [known, *(ca for ca in intermediates if ca.public_key() == known.public_key())]
         chain = self._verify_chain(leaf, intermediates, identity, now)
-        begins = max(certificate.not_valid_before_utc.timestamp() for certificate in chain)
-        ends = min(certificate.not_valid_after_utc.timestamp() for certificate in chain)
-        return identity, begins, ends
+        return identity, max(map(valid_from, chain)), min(map(valid_until, chain))
 
     def _verify_chain(
         self, leaf: x509.Certificate, authorities: Sequence[x509.Certificate], identity: PeerIdentity, now: float
