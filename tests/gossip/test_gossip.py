@@ -363,7 +363,7 @@ class TestDetection:
         assert suspect.engine is not None
         before = suspect.engine.statements.incarnation
         actions = one.engine.membership._suspect(one.engine.membership.peers[suspect.name], [one.name], one._time())
-        one.engine._do(actions, one._time())
+        one.engine._carry_out(actions, one._time())
         one._carry_out(one.engine._finish())
         world.run(3)
         assert suspect.engine.statements.incarnation > before
@@ -470,7 +470,7 @@ def test_a_member_that_names_feeds_without_end_takes_no_memory() -> None:
     assert liar.engine is not None
     for batch in range(20):
         heads = [feed_head(b"%032d" % (batch * 1024 + number), Head(1, b"e", 1, b"h")) for number in range(1024)]
-        liar.engine._outbox.to(other.name, single="digest", answer=True).digest.CopyFrom(Digest(heads=heads))
-        for _, raw in liar.engine._outbox.take(liar.engine._signed):
+        liar.engine._batch.to(other.name, single="digest", answer=True).digest.CopyFrom(Digest(heads=heads))
+        for _, raw in liar.engine._batch.take(liar.engine._signed):
             other.receive(liar.name, raw)
     assert 0 < len(other.engine.membership.peers[liar.name].known) <= MOST_KNOWN + 1024

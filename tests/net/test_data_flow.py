@@ -1,4 +1,4 @@
-"""The window and the outbox: what limits a data connection, without a socket."""
+"""The window and the queue: what limits a data connection, without a socket."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from hypothesis import strategies as st
 
 from collective.net.data.flow_control import Window
 from collective.net.data.frames import FrameHeader, FrameKind
-from collective.net.data.requests import AskingHalf
-from collective.net.data.send_queue import JOINED_BYTES, SLICE_BYTES, Outbox, OutgoingFrame, as_views
+from collective.net.data.requests import OutgoingCalls
+from collective.net.data.send_queue import JOINED_BYTES, SLICE_BYTES, OutgoingFrame, SendQueue, as_views
 
 
 class Pipe:
     """Takes what is written; says it is full after `room` bytes."""
 
-    def __init__(self, outbox: Outbox, room: int) -> None:
-        self.outbox, self.room = outbox, room
+    def __init__(self, queue: SendQueue, room: int) -> None:
+        self.queue, self.room = queue, room
         self.taken = bytearray()
         self.largest = 0
 
@@ -26,11 +26,11 @@ class Pipe:
         self.largest = max(self.largest, len(data))
         self.room -= len(data)
         if self.room <= 0:
-            self.outbox.pause()
+            self.queue.pause()
 
     def drain(self, room: int) -> None:
         self.room = room
-        self.outbox.resume()
+        self.queue.resume()
 
 
 def frame(front: bytes, *bodies: bytes | bytearray, sent=None) -> OutgoingFrame:
@@ -43,16 +43,16 @@ def frame(front: bytes, *bodies: bytes | bytearray, sent=None) -> OutgoingFrame:
 )
 def test_everything_is_written_in_order_in_slices(frames, rooms):
     """Whatever the transport takes at a time, the bytes leave in order, at most a slice at once, and are counted."""
-    outbox, sent = Outbox(), []
-    pipe = Pipe(outbox, rooms[0])
-    outbox.attach(pipe.write)
+    queue, sent = SendQueue(), []
+    pipe = Pipe(queue, rooms[0])
+    queue.attach(pipe.write)
     expected = b""
     for number, (front, sizes) in enumerate(frames):
         bodies = [bytes([number % 256]) * size for size in sizes]
-        outbox.put(frame(front, *bodies, sent=lambda number=number: sent.append(number)))
+        queue.put(frame(front, *bodies, sent=lambda number=number: sent.append(number)))
         expected += front + b"".join(bodies)
     turn = 0
-    while outbox.backlog_bytes:
+    while queue.backlog_bytes:
         turn += 1
         pipe.drain(rooms[turn % len(rooms)])
     assert pipe.taken == expected
@@ -62,28 +62,28 @@ def test_everything_is_written_in_order_in_slices(frames, rooms):
 
 def test_giving_up():
     """A frame that has not begun is taken back; one that has begun is completed with the bytes it had."""
-    outbox = Outbox()
-    pipe = Pipe(outbox, 1)
-    outbox.attach(pipe.write)
+    queue = SendQueue()
+    pipe = Pipe(queue, 1)
+    queue.attach(pipe.write)
     first, second = bytearray(b"a" * 600_000), bytearray(b"b" * 600_000)
-    begun, waiting = outbox.put(frame(b"1" * 16, first)), outbox.put(frame(b"2" * 16, second))
+    begun, waiting = queue.put(frame(b"1" * 16, first)), queue.put(frame(b"2" * 16, second))
     assert begun.begun
-    assert not outbox.give_up(begun)
-    assert outbox.give_up(waiting)
+    assert not queue.give_up(begun)
+    assert queue.give_up(waiting)
     first[:] = b"x" * len(first)
     second[:] = b"x" * len(second)
-    while outbox.backlog_bytes:
+    while queue.backlog_bytes:
         pipe.drain(1)
     assert pipe.taken == b"1" * 16 + b"a" * 600_000
-    assert not outbox.give_up(begun)
+    assert not queue.give_up(begun)
 
 
 async def test_a_request_that_is_answered_too_soon_sends_nothing_more_from_the_callers_memory():
     """The peer answers what it has not read. It must not get what the caller puts into that memory next."""
-    outbox = Outbox()
-    pipe = Pipe(outbox, 1)
-    outbox.attach(pipe.write)
-    asking, body = AskingHalf(outbox, str), bytearray(b"a" * 100_000)
+    queue = SendQueue()
+    pipe = Pipe(queue, 1)
+    queue.attach(pipe.write)
+    asking, body = OutgoingCalls(queue, str), bytearray(b"a" * 100_000)
     calls = [asyncio.create_task(asking.call(1, b"", as_views(body), None, 5)) for _ in ("begun", "queued")]
     await asyncio.sleep(0)
     for call_id in (1, 2):
@@ -96,14 +96,14 @@ async def test_a_request_that_is_answered_too_soon_sends_nothing_more_from_the_c
 
 def test_frames_wait_for_the_transport_and_leave_with_it():
     """What is put before there is a transport is written when it comes; what is left when it goes is let go."""
-    outbox = Outbox()
-    outbox.put(frame(b"early"))
-    pipe = Pipe(outbox, 1)
-    outbox.attach(pipe.write)
+    queue = SendQueue()
+    queue.put(frame(b"early"))
+    pipe = Pipe(queue, 1)
+    queue.attach(pipe.write)
     assert pipe.taken == b"early"
-    outbox.put(frame(b"late"))
-    outbox.detach()
-    assert outbox.backlog_bytes == 0
+    queue.put(frame(b"late"))
+    queue.detach()
+    assert queue.backlog_bytes == 0
     assert pipe.taken == b"early"
 
 

@@ -59,7 +59,7 @@ def feed(reader: FrameReader, stream: bytes, cuts, collector: Collector | None =
 
 def wide(collector: Collector) -> FrameReader:
     reader = FrameReader(collector)
-    reader.open_wide()
+    reader.end_greeting()
     return reader
 
 

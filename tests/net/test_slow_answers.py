@@ -19,7 +19,7 @@ def opened(**options) -> DataConnection:
     connection = DataConnection(Mock(handlers={}), **options)
     connection._caller = Mock()
     connection._hello.set()
-    connection._reader.open_wide()
+    connection._reader.end_greeting()
     return connection
 
 
@@ -90,8 +90,8 @@ def test_a_request_behind_a_proxy_that_buffers_it(records, keep_alives, ends_wit
 
     async def run() -> float:
         caller, called, buffered = opened(notices_silence=True), opened(), bytearray()
-        caller._outbox.attach(buffered.extend)
-        called._outbox.attach(lambda data: feed(caller, data))
+        caller._queue.attach(buffered.extend)
+        called._queue.attach(lambda data: feed(caller, data))
 
         async def carry() -> None:
             for _ in range(records):
@@ -136,4 +136,4 @@ async def test_a_closed_connection_keeps_no_buffer_for_short_answers() -> None:
     connection = opened()
     connection.give_up_short(connection.begin_short(1, b"", b"", Mock()))
     connection.abort(Unreachable("lost"))
-    assert not connection._asking._short_memory
+    assert not connection._outgoing._short_memory

@@ -32,7 +32,7 @@ async def warmed(world: World, content: bytes) -> VersionSource:
 def answer_by(node: RunningNode, handler: object) -> None:
     """Have reads on the connections that are open answered by another handler."""
     for connection in node.server._open:
-        connection._answering._handlers = {lane_pb2.LANE_READ: handler}  # type: ignore[dict-item]
+        connection._incoming._handlers = {lane_pb2.LANE_READ: handler}  # type: ignore[dict-item]
 
 
 async def close(source: VersionSource) -> None:

@@ -27,7 +27,7 @@ from collective.gossip.dissemination import (
 )
 from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
 from collective.gossip.membership import Action, Membership, Peer, SendProbe, State, StateChanged
-from collective.gossip.message_batch import Outbox
+from collective.gossip.message_batch import MessageBatch
 from collective.gossip.messages import MAX_REPEATED, MOST_LEAP, Sign, Verified, Verify, sign_message, verify_heartbeat
 from collective.gossip.settings import GossipSettings
 from collective.wire.feed_pb2 import Endpoint
@@ -81,7 +81,7 @@ class Engine:
         self.entropy = AntiEntropy(settings, may_follow, own.domain)
         self._random = random
         self._may_follow = may_follow
-        self._outbox = Outbox()
+        self._batch = MessageBatch()
         self._effects: list[Effect] = []
         self._arriving: dict[bytes, Arriving] = {}
         self._asked: dict[bytes, list[float]] = {}  # when entries of a feed were last asked for by answering a notice
@@ -151,10 +151,10 @@ class Engine:
         followers = self._followers(feed)
         self.dissemination.advanced(feed, head, entries, len(followers), had_it, now)
         parts = divide([one for one in followers if one not in had_it], interval, self.settings.fanout, self._random)
-        if head.place < arriving.place if arriving else self.entropy.is_pulled(feed):
-            parts = []  # catching up with what is news only to this member: rounds are enough
-        for part in parts:
-            self._push(part.target, feed, entries, part.interval)
+        is_catching_up = head.place < arriving.place if arriving else self.entropy.is_pulled(feed)
+        if not is_catching_up:  # else it is news only to this member, and rounds are enough
+            for part in parts:
+                self._push(part.target, feed, entries, part.interval)
         if before is None:
             for follower in followers:
                 if follower in self._shared:
@@ -191,7 +191,7 @@ class Engine:
 
     def unreachable(self, peer: str, now: float) -> list[Effect]:
         """A message could not be handed over, or a connection to the peer broke."""
-        self._do(self.membership.unreachable(peer, now), now)
+        self._carry_out(self.membership.unreachable(peer, now), now)
         return self._finish()
 
     def due(self) -> float:
@@ -200,7 +200,7 @@ class Engine:
 
     def tick(self, now: float) -> list[Effect]:
         """What time brings: probes, rounds, comparisons."""
-        self._do(self.membership.tick(now), now)
+        self._carry_out(self.membership.tick(now), now)
         if now >= self._next_gossip:
             self._next_gossip = now + self.settings.gossip_seconds
             if live := self.membership.live():
@@ -209,10 +209,10 @@ class Engine:
                     self.entropy.want(peer, now)
         for peer in self.entropy.take_looks(now):
             if peer in self.membership.peers:
-                self._outbox.to(peer, answer=True).summary = self._summary(peer)
+                self._batch.to(peer, answer=True).summary = self._summary(peer)
         for peer in self.entropy.take_due(now):
             if peer in self.membership.peers:
-                message = self._outbox.to(peer)
+                message = self._batch.to(peer)
                 message.summary, message.compare = self._summary(peer), True
         if now >= self.dissemination.next_round:
             heads, payloads = self.dissemination.round(self.membership.live(), self._followers, now)
@@ -222,7 +222,7 @@ class Engine:
             for peer, rumours in payloads.items():
                 for rumour in rumours:
                     if isinstance(rumour, Suspicion):
-                        self._outbox.to(peer, rumour).suspicions.append(rumour)
+                        self._batch.to(peer, rumour).suspicions.append(rumour)
                     else:
                         self._add_statement(peer, rumour)
         return self._finish()
@@ -240,14 +240,14 @@ class Engine:
         if not peer.window.take(message.lamport):
             # a repetition, or a member that lost its counters: the stamp of an empty answer helps it on
             if not message.answer:
-                self._outbox.to(sender, answer=True)
+                self._batch.to(sender, answer=True)
             return self._finish()
         if message.certificates and not message.answer:  # else two would introduce themselves to each other for ever
             self._introduce.add(sender)
         statement = self.statements.get(sender)
         if statement is not None and statement.message.incarnation > message.incarnation:
             self._add_statement(sender, statement)  # it lost its counters: they stand in there
-        self._do(self.membership.heard(sender, message.incarnation, now), now)
+        self._carry_out(self.membership.heard(sender, message.incarnation, now), now)
         for signed in message.statements:
             self._take_statement(peer, signed, now)
         for suspicion in message.suspicions:
@@ -291,10 +291,10 @@ class Engine:
     def _believe(self, verified: Verified, now: float) -> None:
         message = verified.message
         if message.type == LEAVE:
-            self._do(self.membership.left(verified.domain, message.incarnation, now), now)
+            self._carry_out(self.membership.left(verified.domain, message.incarnation, now), now)
             return
         self._effects.append(Learned(verified.domain, tuple(message.endpoints)))
-        self._do(self.membership.vouched(verified.domain, message.incarnation, now), now)
+        self._carry_out(self.membership.vouched(verified.domain, message.incarnation, now), now)
 
     def _take_suspicion(self, peer: Peer, suspicion: Suspicion, now: float) -> None:
         if suspicion.member == self.own:
@@ -305,16 +305,16 @@ class Engine:
         actions = self.membership.accused(suspicion.member, suspicion.incarnation, suspicion.accusers, now)
         if not actions:
             self.dissemination.note_duplicate(("suspicion", suspicion.member), peer.domain, is_compared=False)
-        self._do(actions, now)
+        self._carry_out(actions, now)
 
     def _take_probe(self, peer: Peer, probe: Probe, now: float) -> None:
         match probe.kind:
             case Probe.PING:
                 self._probe(SendProbe(peer.domain, Probe.ACK, probe.nonce), with_summary=True)
             case Probe.ACK:
-                self._do(self.membership.answered(probe.nonce, peer.domain), now)
+                self._carry_out(self.membership.answered(probe.nonce, peer.domain), now)
             case Probe.PING_REQUEST:
-                self._do(self.membership.asked(probe.target, peer.domain, probe.nonce, now), now)
+                self._carry_out(self.membership.asked(probe.target, peer.domain, probe.nonce, now), now)
             case Probe.NACK:
                 self.membership.not_answered(probe.nonce)
 
@@ -382,12 +382,12 @@ class Engine:
             peer.known = self.entropy.known_all(peer.domain)
             peer.compared = True
             if message.compare:
-                self._outbox.to(peer.domain, answer=True).summary = ours
+                self._batch.to(peer.domain, answer=True).summary = ours
         elif message.compare:
             for number, digest in enumerate(self.entropy.digests(peer.domain)):
                 if number == 0:
                     digest.stamps.extend(self.statements.stamps())
-                self._outbox.to(peer.domain, digest, single="digest").digest.CopyFrom(digest)
+                self._batch.to(peer.domain, digest, single="digest").digest.CopyFrom(digest)
         elif not message.answer:
             self.entropy.look_again(peer.domain, now)
 
@@ -408,11 +408,11 @@ class Engine:
         if complete and (difference.missing_there or older):
             heads = [feed_head(feed, head) for feed, head in difference.missing_there[:MAX_REPEATED]]
             reply = Digest(heads=heads, wanted=older[:MAX_REPEATED])
-            self._outbox.to(peer.domain, reply, single="digest", answer=True).digest.CopyFrom(reply)
+            self._batch.to(peer.domain, reply, single="digest", answer=True).digest.CopyFrom(reply)
 
     # ------------------------------------------------------------ what goes out
 
-    def _do(self, actions: Iterable[Action], now: float) -> None:
+    def _carry_out(self, actions: Iterable[Action], now: float) -> None:
         """Carry out what failure detection asks for."""
         for action in actions:
             if isinstance(action, StateChanged):
@@ -443,7 +443,7 @@ class Engine:
         self.dissemination.spread(key, statement, len(self.membership.peers), now, had_it)
 
     def _probe(self, probe: SendProbe, *, with_summary: bool) -> None:
-        message = self._outbox.to(probe.peer, single="probe", answer=probe.kind in (Probe.ACK, Probe.NACK))
+        message = self._batch.to(probe.peer, single="probe", answer=probe.kind in (Probe.ACK, Probe.NACK))
         message.probe.kind, message.probe.nonce, message.probe.target = probe.kind, probe.nonce, probe.target
         if with_summary:
             message.summary = self._summary(probe.peer)
@@ -457,17 +457,17 @@ class Engine:
             after=interval.after,
             up_to=interval.up_to,
         )
-        self._outbox.to(peer, push).pushes.append(push)
+        self._batch.to(peer, push).pushes.append(push)
 
     def _notice(self, peer: str, feed: bytes, *, answer: bool = False) -> None:
         """Tell a peer how far a feed has got here, at 0 when there is nothing of it."""
         head = self.entropy.heads.get(feed, NO_HEAD)
         notice = Notice(head=feed_head(feed, head), first_seq=self.dissemination.first_seq(feed))
-        self._outbox.to(peer, notice, answer=answer).notices.append(notice)
+        self._batch.to(peer, notice, answer=answer).notices.append(notice)
 
     def _add_statement(self, peer: str, statement: Verified) -> None:
         signed = SignedGossip.FromString(statement.raw)
-        self._outbox.to(peer, signed).statements.append(signed)
+        self._batch.to(peer, signed).statements.append(signed)
 
     def _pull(self, peer: str, feeds: Collection[bytes], now: float) -> bool:
         free = self.entropy.begin_pull(peer, feeds, now) if feeds else []
@@ -503,7 +503,7 @@ class Engine:
         return sign_message(self.statements.fill(message), self.statements.sign)
 
     def _finish(self) -> list[Effect]:
-        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._signed)]
+        sends = [Send(peer, raw) for peer, raw in self._batch.take(self._signed)]
         effects, self._effects = self._effects, []
         if self.statements.dirty:
             effects.insert(0, Persist(self.statements.saved()))

@@ -12,7 +12,7 @@ from collective.gossip.messages import MAX_REPEATED
 from collective.wire.gossip_pb2 import HEARTBEAT, GossipMessage
 
 Single = Literal["", "probe", "digest"]  # fields of which a message has one
-ROOM_BYTES = 256 * 1024  # half of what a message may have: what is not counted here is small
+PARTS_BYTES = 256 * 1024  # half of what a message may have: what is not counted here is small
 
 
 @dataclass
@@ -22,7 +22,7 @@ class _Open:
     parts: int = 0
 
 
-class Outbox:
+class MessageBatch:
     """Messages being made, by recipient, in the order they were begun."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Outbox:
         size = part.ByteSize() if part is not None else 0
         messages = self._open.setdefault(peer, [])
         for made in messages:
-            fits = made.size_bytes + size <= ROOM_BYTES and made.parts < MAX_REPEATED
+            fits = made.size_bytes + size <= PARTS_BYTES and made.parts < MAX_REPEATED
             if fits and made.message.answer == answer and not (single and made.message.HasField(single)):
                 break
         else:
@@ -51,6 +51,6 @@ class Outbox:
         return made.message
 
     def take(self, finish: Callable[[str, GossipMessage], bytes]) -> list[tuple[str, bytes]]:
-        """All messages, signed by `finish`; the outbox is empty afterwards."""
+        """All messages, signed by `finish`; the batch is empty afterwards."""
         taken, self._open = self._open, {}
         return [(peer, finish(peer, made.message)) for peer, messages in taken.items() for made in messages]

@@ -39,9 +39,9 @@ from collective.net.data.frames import (
     FrameReader,
 )
 from collective.net.data.limits import ConnectionLimits
-from collective.net.data.requests import AskingHalf, Call, DataReply, Receiver, remote_error
-from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
-from collective.net.data.send_queue import Outbox, as_views
+from collective.net.data.requests import Call, DataReply, OutgoingCalls, Receiver, remote_error
+from collective.net.data.responses import DataCaller, DataHandler, IncomingCalls, error_head
+from collective.net.data.send_queue import SendQueue, as_views
 from collective.net.data.silence import SilenceWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
@@ -74,8 +74,8 @@ class Side:
 class DataConnection(asyncio.BufferedProtocol):
     """Greets, judges the peer and ends; in between it passes frames to and from its two halves.
 
-    transport --> FrameReader --replies---> AskingHalf ------requests--> Outbox --> transport
-                              --requests--> AnsweringHalf ---replies--->
+    transport --> FrameReader --replies---> OutgoingCalls ---requests--> SendQueue --> transport
+                              --requests--> IncomingCalls ---replies--->
     """
 
     def __init__(self, side: Side, *, notices_silence: bool = False, is_proxied: bool = False) -> None:
@@ -93,11 +93,11 @@ class DataConnection(asyncio.BufferedProtocol):
         self.on_silence: Callable[[], object] = self.let_leave
 
         self._reader = FrameReader(self)
-        self._outbox = Outbox()
-        self._asking = AskingHalf(self._outbox, self._who)
-        self._answering = AnsweringHalf(side.handlers, self._outbox, side.memory, side.observer)
+        self._queue = SendQueue()
+        self._outgoing = OutgoingCalls(self._queue, self._who)
+        self._incoming = IncomingCalls(side.handlers, self._queue, side.memory, side.observer)
         self._silence = SilenceWatch(
-            self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
+            self._outgoing, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
         )
         self._trust_watch = TrustWatch(side.trust, self._rejudge)
 
@@ -161,16 +161,16 @@ class DataConnection(asyncio.BufferedProtocol):
         if len(head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
             raise ValueError(f"a call of {len(head)} + {sum(map(len, views))} bytes is over the connection's limits")
         self._silence.begin()
-        return await self._asking.call(method, head, views, into, timeout_seconds, stays=stays)
+        return await self._outgoing.call(method, head, views, into, timeout_seconds, stays=stays)
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """Begin a call without a task or timeout; `answer` takes up to SHORT_ANSWER_BYTES. None: not possible now."""
         self._silence.begin()
-        return self._asking.begin_short(method, head, body, answer)
+        return self._outgoing.begin_short(method, head, body, answer)
 
     def let_leave(self) -> None:
         """Fail the calls that can be made over another connection."""
-        self._asking.let_leave()
+        self._outgoing.let_leave()
 
     def probe(self) -> None:
         """Find out whether it still carries data, before a call has to wait for that."""
@@ -179,7 +179,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def give_up_short(self, call: Call) -> None:
         """The answer is no longer wanted; `answer` is not called. May be called after the answer arrived."""
-        self._asking.give_up(call)
+        self._outgoing.give_up(call)
 
     async def close(self) -> None:
         """Close the connection and wait until its handlers have ended. Pending calls fail with Unreachable at once."""
@@ -193,7 +193,7 @@ class DataConnection(asyncio.BufferedProtocol):
             except TimeoutError:
                 self.abort(reason)
                 await self.closed.wait()
-        await self._answering.ended()
+        await self._incoming.ended()
 
     def abort(self, reason: CollectiveError) -> None:
         """End at once; pending calls fail with the reason."""
@@ -206,7 +206,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._transport is None or self._transport.is_closing():
             self._fail(reason)
             return
-        self._outbox.send(FrameKind.ERROR, 0, 0, error_head(reason), [])
+        self._queue.send(FrameKind.ERROR, 0, 0, error_head(reason), [])
         self._fail(reason)
         self._transport.close()
         self._restart_timer(GOODBYE_SECONDS, self._transport.abort)
@@ -214,7 +214,7 @@ class DataConnection(asyncio.BufferedProtocol):
     async def ended(self) -> None:
         """Wait until the connection and its handlers have ended."""
         await self.closed.wait()
-        await self._answering.ended()
+        await self._incoming.ended()
 
     async def greeted(self) -> None:
         """Wait for the other side's HELLO. Raises: Refused, Unreachable.
@@ -223,10 +223,10 @@ class DataConnection(asyncio.BufferedProtocol):
         sent with our own HELLO, so that its answer comes with theirs.
         """
         if self._reason is None:
-            self._asking.ping()
+            self._outgoing.ping()
         await self._hello.wait()
         if not self._methods:
-            knows_ping = await asyncio.shield(self._asking.knows_ping)
+            knows_ping = await asyncio.shield(self._outgoing.knows_ping)
             if self._reason is not None:
                 raise self._reason.bare()
             self._methods = answered_by_release(self.peer.kind, knows_ping=knows_ping)
@@ -246,7 +246,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._silence.socket = self._transport.get_extra_info("socket")
-        self._outbox.attach(self._transport.write)
+        self._queue.attach(self._transport.write)
         self._restart_timer(self._side.limits.greeting_seconds, self._greeting_late)
         try:
             self._chain = peer_chain(transport.get_extra_info("ssl_object"))
@@ -254,8 +254,8 @@ class DataConnection(asyncio.BufferedProtocol):
                 raise Refused("no certificate was shown")
             self._trust_watch.start()
             peer = self._side.trust.verify(*self._chain, now=self._side.clock.wall())
-            caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
-            self._answering.share = self._side.admit(self, caller)
+            caller = DataCaller(peer, self, self._incoming.memory, peer_place(transport))
+            self._incoming.share = self._side.admit(self, caller)
             self._caller = caller
         except CollectiveError as error:
             self._side.observer.warning("lane.refused", reason=error.message)
@@ -265,12 +265,12 @@ class DataConnection(asyncio.BufferedProtocol):
             version=DATA_PROTOCOL.newest,
             oldest_version=DATA_PROTOCOL.oldest,
             software="collective",
-            methods=self._answering.methods,
+            methods=self._incoming.methods,
         )
-        self._outbox.send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
+        self._queue.send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._reader.get_buffer(short=self._asking.last_was_short)
+        return self._reader.get_buffer(short=self._outgoing.last_was_short)
 
     def buffer_updated(self, nbytes: int) -> None:
         self.heard_at = self._loop.time()
@@ -279,17 +279,17 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             before = self._reader.body_bytes
             self._reader.buffer_updated(nbytes)
-            self._asking.note_progress(self._reader.body_bytes - before, self.heard_at)
-            self._answering.keep_alive(self.heard_at)
+            self._outgoing.note_progress(self._reader.body_bytes - before, self.heard_at)
+            self._incoming.keep_alive(self.heard_at)
         except CollectiveError as error:
             self._side.observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)
 
     def pause_writing(self) -> None:
-        self._outbox.pause()
+        self._queue.pause()
 
     def resume_writing(self) -> None:
-        self._outbox.resume()
+        self._queue.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
         # a timeout of TCP or a broken record also comes here, as another error
@@ -298,8 +298,8 @@ class DataConnection(asyncio.BufferedProtocol):
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
         self._transport = None  # with what TLS reads into: 256 KiB
         self._reader.let_go()
-        self._outbox.detach()
-        self._answering.close()
+        self._queue.detach()
+        self._incoming.close()
         if self._timer is not None:
             self._timer.cancel()
         self._silence.stop()
@@ -313,7 +313,7 @@ class DataConnection(asyncio.BufferedProtocol):
             return
         self._reason = reason
         self._hello.set()
-        self._asking.fail_all(reason)
+        self._outgoing.fail_all(reason)
 
     # ------------------------------------------------------------ trust and time
 
@@ -343,13 +343,13 @@ class DataConnection(asyncio.BufferedProtocol):
         now, limits = self._loop.time(), self._side.limits
         silent_seconds = now - self.heard_at
         # a proxy takes nothing while its buffer drains: only keep-alives show progress then
-        stalled = min(self._outbox.stalled_seconds(now), now - self._asking.confirmed_at) > limits.stall_seconds
+        stalled = min(self._queue.stalled_seconds(now), now - self._outgoing.confirmed_at) > limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory
         if stalled or (self._reader.in_frame and reads and silent_seconds > limits.stall_seconds):
-            self._side.observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
+            self._side.observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._queue.backlog_bytes)
             self.abort(Unreachable(f"{self._who()} does not take or send bytes any more"))
             return
-        idle = self._asking.is_idle and self._answering.is_idle
+        idle = self._outgoing.is_idle and self._incoming.is_idle
         if idle:
             self._side.memory.rest()
         if idle and silent_seconds > limits.idle_seconds:
@@ -362,10 +362,10 @@ class DataConnection(asyncio.BufferedProtocol):
     def body_destination(self, header: FrameHeader, head: bytes) -> Destination | None:
         """Where a body goes: the caller's memory, fresh memory, or nowhere for an unwanted reply. None: not yet."""
         if header.kind == FrameKind.REPLY:
-            return self._asking.body_destination(header)
+            return self._outgoing.body_destination(header)
         if header.kind != FrameKind.REQUEST:
             raise Corrupt("a body where none belongs")
-        destination = self._answering.body_destination(header, self._go_on, self.heard_at)
+        destination = self._incoming.body_destination(header, self._go_on, self.heard_at)
         if destination is None:
             assert self._transport is not None
             self._transport.pause_reading()
@@ -392,13 +392,13 @@ class DataConnection(asyncio.BufferedProtocol):
         elif not self._hello.is_set() or self._caller is None:
             raise Corrupt("the peer did not greet first")
         elif kind == FrameKind.REQUEST:
-            self._answering.serve(self._caller, header, head, memoryview(b"") if body is None else body)
+            self._incoming.serve(self._caller, header, head, memoryview(b"") if body is None else body)
         elif kind == FrameKind.CANCEL and not header.call_id:
-            self._asking.note_keep_alive(self.heard_at)
+            self._outgoing.note_keep_alive(self.heard_at)
         elif kind == FrameKind.CANCEL:
-            self._answering.cancel(header.call_id)
+            self._incoming.cancel(header.call_id)
         else:
-            self._asking.answered(header, head, body)
+            self._outgoing.answered(header, head, body)
 
     def _greet(self, head: bytes) -> None:
         hello = decoded(lane_pb2.LaneHello, head, "the greeting")
@@ -410,7 +410,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._side.observer.warning("lane.refused", reason=refusal.message)
             self.refuse(refusal)
             return
-        self._reader.open_wide()
+        self._reader.end_greeting()
         self._methods = frozenset(hello.methods)
         self._hello.set()
         self._restart_timer(0.0, self._check)

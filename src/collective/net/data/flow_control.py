@@ -53,7 +53,7 @@ class Window:
         self._free_bytes += size_bytes
         self._wake()
 
-    def open_wide(self) -> None:
+    def release_all(self) -> None:
         """Wake all that wait: the connection has ended, and their calls fail."""
         self._free_calls = self._free_bytes = 1 << 62
         self._wake()

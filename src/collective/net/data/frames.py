@@ -87,7 +87,7 @@ _EMPTY = memoryview(b"")
 class FrameReader:
     """Bytes in by `get_buffer` and `buffer_updated`, frames out to the receiver, in order.
 
-    Starts in greeting mode (small heads, no bodies); `open_wide` lifts that to the data connection's limits. After an
+    Starts in greeting mode (small heads, no bodies); `end_greeting` lifts that to the connection's limits. After an
     exception the reader must not be used again. Its memory is there from the first bytes until `let_go`: what refers to
     a connection that has ended, or never came about, refers to little.
     """
@@ -105,7 +105,7 @@ class FrameReader:
         self._filled_bytes = 0
         self.body_bytes = 0  # of all frames so far
 
-    def open_wide(self) -> None:
+    def end_greeting(self) -> None:
         """From the next header on the data connection's full limits count."""
         self._max_head_bytes = MAX_HEAD_BYTES
         self._max_body_bytes = MAX_BODY_BYTES

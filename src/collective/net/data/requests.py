@@ -29,7 +29,7 @@ from collective.core.versions import DATA_PROTOCOL
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, Window
 from collective.net.data.frames import Destination, FrameHeader, FrameKind, pack_header
-from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
+from collective.net.data.send_queue import OutgoingFrame, SendQueue, as_views
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
@@ -96,11 +96,11 @@ class Call:
         return receiver
 
 
-class AskingHalf:
+class OutgoingCalls:
     """Calls by id. `who` names the peer in errors."""
 
-    def __init__(self, outbox: Outbox, who: Callable[[], str]) -> None:
-        self._outbox = outbox
+    def __init__(self, queue: SendQueue, who: Callable[[], str]) -> None:
+        self._queue = queue
         self._who = who
         self._failure: CollectiveError | None = None  # once the connection has ended
         self._loop = asyncio.get_running_loop()
@@ -149,7 +149,7 @@ class AskingHalf:
         call_id, awaited = self._next_id(), _Awaited(self._loop.create_future())
         call = self._asked[call_id] = Call(call_id, awaited, into, size, stays)
         self.last_was_short = False
-        call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
+        call.frame = self._queue.send(FrameKind.REQUEST, method, call_id, head, views)
         call.timer = self._loop.call_at(deadline, self._time_out, call, deadline, timeout_seconds, self._body_bytes)
         try:
             return await awaited.future
@@ -189,11 +189,11 @@ class AskingHalf:
         call_id = self._next_id()
         call = self._asked[call_id] = Call(call_id, answer, self._short_memory, len(body))
         self.last_was_short = True
-        if self._outbox.is_free:
+        if self._queue.is_free:
             front = pack_header(FrameKind.REQUEST, DATA_PROTOCOL.newest, method, call_id, len(head), len(body))
-            self._outbox.write_at_once(memoryview(front + head + body))
+            self._queue.write_at_once(memoryview(front + head + body))
         else:
-            call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, as_views(body))
+            call.frame = self._queue.send(FrameKind.REQUEST, method, call_id, head, as_views(body))
         return call
 
     def give_up(self, call: Call) -> None:
@@ -201,17 +201,17 @@ class AskingHalf:
         call.let_go()
         if self._asked.pop(call.call_id, None) is None:
             return
-        if (call.frame is not None and self._outbox.give_up(call.frame)) or self._failure is not None:
+        if (call.frame is not None and self._queue.give_up(call.frame)) or self._failure is not None:
             self._window.leave(call.size_bytes)
         else:
             self._given_up[call.call_id] = call
-            self._outbox.send(FrameKind.CANCEL, 0, call.call_id, b"", [])
+            self._queue.send(FrameKind.CANCEL, 0, call.call_id, b"", [])
 
     def ping(self) -> None:
         """Ask for a sign of life. Any answer is one, also from a home that does not know this call."""
         if not self._ping_id:
             self._ping_id = self._next_id()
-            self._outbox.send(FrameKind.REQUEST, PING_CONNECTION, self._ping_id, b"", [])
+            self._queue.send(FrameKind.REQUEST, PING_CONNECTION, self._ping_id, b"", [])
 
     def let_leave(self) -> None:
         """The connection is silent: end the calls that do not stay."""
@@ -251,7 +251,7 @@ class AskingHalf:
         if call is None:
             raise Corrupt("an answer to nothing that was asked")
         if call.frame is not None and call.frame.views:  # answered unread: the caller will use its memory again
-            self._outbox.give_up(call.frame)
+            self._queue.give_up(call.frame)
         self._window.leave(call.size_bytes)
         if header.kind == FrameKind.ERROR:
             call.fail(remote_error(head))
@@ -265,7 +265,7 @@ class AskingHalf:
             call.fail(reason.bare())
         self._given_up.clear()
         self._short_memory = memoryview(b"")  # open and cached files keep closed connections
-        self._window.open_wide()
+        self._window.release_all()
         if not self.knows_ping.done():
             self.knows_ping.set_result(False)
 

@@ -4,7 +4,7 @@
                                                +--CANCEL--> answered with an error --written--> over
 
 Handlers run as tasks this half owns; they are cancelled when the connection ends. A `QuickHandler` answers what it can
-without a task, by one write: in the step in which the question arrives, or when a thread has asked the disk.
+without a task, by one write: in the step in which the request arrives, or when a thread has asked the disk.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
 from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, Destination, FrameHeader, FrameKind, pack_header
 from collective.net.data.requests import SHORT_ANSWER_BYTES
-from collective.net.data.send_queue import Outbox, as_views
+from collective.net.data.send_queue import SendQueue, as_views
 from collective.net.request_memory import ConnectionShare
 from collective.wire import lane_pb2
 
@@ -79,7 +79,7 @@ class QuickHandler:
 
 
 @dataclass(slots=True)
-class _Question:
+class _Request:
     """A request that is here whole."""
 
     caller: DataCaller
@@ -88,31 +88,31 @@ class _Question:
     body: memoryview
 
 
-class AnsweringHalf:
+class IncomingCalls:
     """The peer's calls by id, counted against the data connection's window."""
 
     def __init__(
-        self, handlers: Mapping[int, DataHandler], outbox: Outbox, memory: BufferPool, observer: Observer
+        self, handlers: Mapping[int, DataHandler], queue: SendQueue, memory: BufferPool, observer: Observer
     ) -> None:
         self._handlers = handlers
-        self._outbox = outbox
+        self._queue = queue
         self._memory = memory
         self._observer = observer
-        self._questions: dict[int, asyncio.Task[None] | None] = {}  # until answered; -> its handler, if any
-        self._question_bytes = 0
+        self._requests: dict[int, asyncio.Task[None] | None] = {}  # until answered; -> its handler, if any
+        self._request_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._lent: dict[asyncio.Task[None], mmap.mmap] = {}  # memory of running handlers
         self._backlog_fell = asyncio.Event()
         self._closed = False
         self.share: ConnectionShare | None = None
-        """What the bodies of questions were taken from; they are given back with the answers. None: the peer is of the
+        """What the bodies of requests were taken from; they are given back with the answers. None: the peer is of the
         own member, or was called from here."""
         self._is_granted = False  # memory of the share, for the body that waits
         self._keep_alive_at = math.inf  # finite while the body of a request arrives
 
     @property
     def is_idle(self) -> bool:
-        return not self._questions
+        return not self._requests
 
     @property
     def methods(self) -> list[int]:
@@ -120,7 +120,7 @@ class AnsweringHalf:
         return sorted([PING_CONNECTION, *self._handlers])
 
     def body_destination(self, header: FrameHeader, granted: Callable[[], None], now: float) -> Destination | None:
-        """Admit a question with a body. None: the share has no room; ask again when `granted` is called."""
+        """Admit a request with a body. None: the share has no room; ask again when `granted` is called."""
         self._keep_alive_at = now + KEEP_ALIVE_SECONDS
         if self.share is not None and not self._is_granted and not self.share.try_take(header.body_bytes):
             self.share.take_later(header.body_bytes, partial(self._grant, granted))
@@ -131,86 +131,86 @@ class AnsweringHalf:
 
     def keep_alive(self, now: float) -> None:
         """Bytes have arrived: send a keep-alive if one is due."""
-        if now >= self._keep_alive_at and self._outbox.is_free:
+        if now >= self._keep_alive_at and self._queue.is_free:
             self._keep_alive_at = now + KEEP_ALIVE_SECONDS
-            self._outbox.send(FrameKind.CANCEL, 0, 0, b"", [])
+            self._queue.send(FrameKind.CANCEL, 0, 0, b"", [])
 
     def _grant(self, granted: Callable[[], None]) -> None:
         self._is_granted = True
         granted()
 
     def _admit(self, header: FrameHeader) -> None:
-        """Count a question in before its body takes memory. Raises: Corrupt when the peer oversteps the window."""
-        if not header.call_id or header.call_id in self._questions:
+        """Count a request in before its body takes memory. Raises: Corrupt when the peer oversteps the window."""
+        if not header.call_id or header.call_id in self._requests:
             raise Corrupt("a call id is used twice")
-        if self._question_bytes + header.body_bytes > REQUEST_BYTES_IN_FLIGHT:
+        if self._request_bytes + header.body_bytes > REQUEST_BYTES_IN_FLIGHT:
             raise Corrupt("more bytes are on the way than the connection allows")
-        if len(self._questions) >= CALLS_IN_FLIGHT:
+        if len(self._requests) >= CALLS_IN_FLIGHT:
             raise Corrupt("more calls are on the way than the connection allows")
-        self._questions[header.call_id] = None
-        self._question_bytes += header.body_bytes
+        self._requests[header.call_id] = None
+        self._request_bytes += header.body_bytes
 
     def serve(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
-        """Start the handler of a question that is here whole. Raises: as `_admit`."""
+        """Start the handler of a request that is here whole. Raises: as `_admit`."""
         self._keep_alive_at = math.inf
         if not header.body_bytes:
             self._admit(header)
-        question, handler = _Question(caller, header, head, body), self._handlers.get(header.method)
-        if isinstance(handler, QuickHandler) and self._outbox.is_free:
+        request, handler = _Request(caller, header, head, body), self._handlers.get(header.method)
+        if isinstance(handler, QuickHandler) and self._queue.is_free:
             buffer = self._memory.take(FRONT_BYTES + SHORT_ANSWER_BYTES)
             room = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
-            self._serve_at_once(question, buffer, partial(handler.at_once, caller, head, body, room))
+            self._serve_at_once(request, buffer, partial(handler.at_once, caller, head, body, room))
         else:
-            self._serve_by_task(question)
+            self._serve_by_task(request)
 
-    def _serve_by_task(self, question: _Question) -> None:
-        task = self._questions[question.header.call_id] = asyncio.get_running_loop().create_task(self._answer(question))
+    def _serve_by_task(self, request: _Request) -> None:
+        task = self._requests[request.header.call_id] = asyncio.get_running_loop().create_task(self._answer(request))
         self._tasks.add(task)
-        task.add_done_callback(partial(self._handler_ended, question.header))
+        task.add_done_callback(partial(self._handler_ended, request.header))
 
     # Methods, not functions that refer to each other: those would keep each buffer until the garbage collector comes.
 
-    def _serve_at_once(self, question: _Question, buffer: mmap.mmap, made: Callable[[], QuickReply]) -> None:
+    def _serve_at_once(self, request: _Request, buffer: mmap.mmap, made: Callable[[], QuickReply]) -> None:
         try:
             answer = made()
         except CollectiveError as error:
-            self._fail(question.header, error)
+            self._fail(request.header, error)
         except Exception:  # the ordinary handler meets the same error, and reports it
-            self._serve_by_task(question)
+            self._serve_by_task(request)
         else:
             if callable(answer):
                 reading = asyncio.get_running_loop().run_in_executor(None, answer)
-                reading.add_done_callback(partial(self._thread_ended, question, buffer))
+                reading.add_done_callback(partial(self._thread_ended, request, buffer))
                 return
             if answer is not None:
-                self._reply_whole(question.header, buffer, *answer)
+                self._reply_whole(request.header, buffer, *answer)
                 return
-            self._serve_by_task(question)
+            self._serve_by_task(request)
         self._memory.give_back(buffer)
 
-    def _thread_ended(self, question: _Question, buffer: mmap.mmap, done: asyncio.Future[ShortReply]) -> None:
+    def _thread_ended(self, request: _Request, buffer: mmap.mmap, done: asyncio.Future[ShortReply]) -> None:
         if done.cancelled():
             return
         if not self._closed:
-            self._serve_at_once(question, buffer, done.result)
+            self._serve_at_once(request, buffer, done.result)
         else:
             done.exception()  # looked at, or asyncio reports it as forgotten
 
     def _reply_whole(self, header: FrameHeader, buffer: mmap.mmap, reply_head: bytes, size: int) -> None:
         """Send an answer whose body stands in the buffer, with the frame's front right before it."""
         frame = memoryview(buffer)[: FRONT_BYTES + size]
-        if not self._outbox.is_free:
+        if not self._queue.is_free:
             self._reply(FrameKind.REPLY, header, reply_head, [frame[FRONT_BYTES:]], buffer)
             return
         front = pack_header(FrameKind.REPLY, DATA_PROTOCOL.newest, header.method, header.call_id, len(reply_head), size)
         start = FRONT_BYTES - len(front) - len(reply_head)
         frame[start:FRONT_BYTES] = front + reply_head
-        self._outbox.write_at_once(frame[start:])
-        self._dismiss(header, buffer)
+        self._queue.write_at_once(frame[start:])
+        self._finish(header, buffer)
 
     def cancel(self, call_id: int) -> None:
         """The peer no longer wants this answer. It gets one all the same, so that both sides count alike."""
-        if (task := self._questions.get(call_id)) is not None:
+        if (task := self._requests.get(call_id)) is not None:
             task.cancel()
 
     async def memory(self, size_bytes: int) -> memoryview:
@@ -218,7 +218,7 @@ class AnsweringHalf:
         task = asyncio.current_task()
         assert task is not None
         while True:
-            taken = sum(map(len, self._lent.values())) + self._outbox.backlog_bytes
+            taken = sum(map(len, self._lent.values())) + self._queue.backlog_bytes
             if not taken or taken + size_bytes <= REPLY_BACKLOG_BYTES:
                 break
             self._backlog_fell.clear()
@@ -227,7 +227,7 @@ class AnsweringHalf:
         return memoryview(buffer)[:size_bytes]
 
     def close(self) -> None:
-        """Cancel every handler, and give back what the questions took."""
+        """Cancel every handler, and give back what the requests took."""
         self._closed = True
         if self.share is not None:
             self.share.close()
@@ -239,10 +239,10 @@ class AnsweringHalf:
         if others := [task for task in self._tasks if task is not asyncio.current_task()]:
             await asyncio.wait(others)
 
-    async def _answer(self, question: _Question) -> None:
-        header = question.header
+    async def _answer(self, request: _Request) -> None:
+        header = request.header
         try:
-            reply_head, views = await self._handle(question)
+            reply_head, views = await self._handle(request)
         except CollectiveError as error:
             self._fail(header, error)
         except DecodeError:
@@ -254,17 +254,17 @@ class AnsweringHalf:
             task = asyncio.current_task()
             self._reply(FrameKind.REPLY, header, reply_head, views, self._lent.get(task) if task else None)
 
-    async def _handle(self, question: _Question) -> tuple[bytes, list[memoryview]]:
-        method = question.header.method
+    async def _handle(self, request: _Request) -> tuple[bytes, list[memoryview]]:
+        method = request.header.method
         if method == PING_CONNECTION:
             return b"", []
         handler = self._handlers.get(method)
         if handler is None:
             raise Refused("this component does not answer that call")
-        while self._outbox.backlog_bytes > REPLY_BACKLOG_BYTES:
+        while self._queue.backlog_bytes > REPLY_BACKLOG_BYTES:
             self._backlog_fell.clear()
             await self._backlog_fell.wait()
-        reply_head, bodies = await handler(question.caller, question.head, question.body)
+        reply_head, bodies = await handler(request.caller, request.head, request.body)
         views = as_views(bodies)
         if len(reply_head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
             raise ValueError(f"the answer to method {method} is over the connection's limits")
@@ -293,17 +293,17 @@ class AnsweringHalf:
         """`buffer`: memory of the answer that is free once it is written. (That of a handler that failed may still be
         written to by a thread of its.)"""
         if not self._closed:
-            self._outbox.send(kind, header.method, header.call_id, head, views, lambda: self._dismiss(header, buffer))
+            self._queue.send(kind, header.method, header.call_id, head, views, lambda: self._finish(header, buffer))
 
-    def _dismiss(self, header: FrameHeader, buffer: mmap.mmap | None) -> None:
+    def _finish(self, header: FrameHeader, buffer: mmap.mmap | None) -> None:
         """The answer is written: the call is over."""
-        del self._questions[header.call_id]
-        self._question_bytes -= header.body_bytes
+        del self._requests[header.call_id]
+        self._request_bytes -= header.body_bytes
         if header.body_bytes and self.share is not None:
             self.share.give_back(header.body_bytes)
         if buffer is not None:
             self._memory.give_back(buffer)
-        if self._outbox.backlog_bytes <= REPLY_BACKLOG_BYTES:
+        if self._queue.backlog_bytes <= REPLY_BACKLOG_BYTES:
             self._backlog_fell.set()
 
 

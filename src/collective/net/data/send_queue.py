@@ -54,7 +54,7 @@ class OutgoingFrame:
         self.views = deque(memoryview(bytes(view)) for view in self.views)
 
 
-class Outbox:
+class SendQueue:
     """Frames for one transport's `write`. Written bytes are encrypted at once, so they need their memory no longer."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from enum import Enum
 from typing import Any
 
 from collective.core.errors import CollectiveError, Unreachable
-from collective.net.data.requests import AskingHalf
+from collective.net.data.requests import OutgoingCalls
 
 PING_SECONDS = 0.5
 SILENT_SECONDS = 1.0
@@ -121,7 +121,7 @@ class SilenceWatch:
 
     def __init__(
         self,
-        waiting: AskingHalf,
+        waiting: OutgoingCalls,
         received_at: Callable[[], float],
         silent: Callable[[], object],
         lost: Callable[[CollectiveError], None],

@@ -53,17 +53,17 @@ class Paths:
     is_current: Callable[[str], bool] = lambda domain: False
     on_lost: list[Callable[[str], None]] = field(default_factory=list)
     connector: Connector = field(default_factory=Connector)
-    _ways: dict[str, Ways] = field(default_factory=dict)
+    _ways: dict[str, PeerPaths] = field(default_factory=dict)
     _kinds: dict[str, tuple[float, Mapping[str, tuple[str, int]]]] = field(default_factory=dict)
 
-    def to(self, peer: FederatedAddress) -> Ways:
+    def to(self, peer: FederatedAddress) -> PeerPaths:
         """The paths to a component."""
         key = str(peer)
         if key not in self._ways:
-            self._ways[key] = Ways(self, peer, PathChoice(self.random, self.rules))
+            self._ways[key] = PeerPaths(self, peer, PathChoice(self.random, self.rules))
         return self._ways[key]
 
-    def to_address(self, address: str) -> Ways:
+    def to_address(self, address: str) -> PeerPaths:
         """As `to`. A known address is not parsed: that takes longer than all else that a read needs of the pool."""
         return self._ways.get(address) or self.to(parse_address(address))
 
@@ -96,13 +96,13 @@ class Paths:
         coordinators = [ways for ways in self.all() if ways.peer.local_part == "coord"]
         return [(ways.peer.domain, view) for ways in coordinators for view in ways.view()]
 
-    def all(self) -> list[Ways]:
+    def all(self) -> list[PeerPaths]:
         """Every component that was dialled so far."""
         return list(self._ways.values())
 
 
 @dataclass(frozen=True)
-class Ways:
+class PeerPaths:
     """One component. Callers dial in the `order` given, and report the result."""
 
     _table: Paths

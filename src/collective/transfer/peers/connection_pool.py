@@ -21,7 +21,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
-from collective.net.paths.table import Paths, Ways, host_of
+from collective.net.paths.table import Paths, PeerPaths, host_of
 from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -64,7 +64,7 @@ class ConnectionPool:
         self._paths = paths
         self._current: dict[Key, _Pooled] = {}
         self._spares: dict[Key, _Pooled] = {}
-        self._gates: dict[Key, asyncio.Lock] = {}
+        self._dial_locks: dict[Key, asyncio.Lock] = {}
         # (node, place) -> until, why
         self._failed = BoundedMap[tuple[str, str], tuple[float, CollectiveError]](FAILURES_KEPT)
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
@@ -82,7 +82,7 @@ class ConnectionPool:
             return pooled.connection
         if self._failed and self.is_last_resort(node.address):
             self.forgive(node.address)
-        async with self._gates.setdefault(key, asyncio.Lock()):
+        async with self._dial_locks.setdefault(key, asyncio.Lock()):
             pooled, spare = self._current.get(key), self._spares.get(key)
             if pooled is not None and pooled.carries:
                 return pooled.connection
@@ -90,7 +90,7 @@ class ConnectionPool:
                 self._retire(self._spares.pop(key))
                 spare = None
             if pooled is not None and not pooled.connection.is_closed:
-                return spare.connection if spare is not None else await self._beside(key, node, pooled)
+                return spare.connection if spare is not None else await self._dial_spare(key, node, pooled)
             if spare is not None:
                 del self._spares[key]
                 self._paths.to_address(node.address).answered(spare.place)
@@ -136,7 +136,7 @@ class ConnectionPool:
             self._failed[node.address, places[0]] = -math.inf, reason
         return reason.bare()
 
-    def _relay_for(self, node: control_pb2.NodeLocation) -> Ways | None:
+    def _relay_for(self, node: control_pb2.NodeLocation) -> PeerPaths | None:
         """The paths to the node's coordinator, if one of them works and none to the node is known to."""
         ways = self._paths.to_address(node.address)
         coordinator = f"coord@{ways.peer.domain}"
@@ -225,7 +225,7 @@ class ConnectionPool:
             pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
         try:
-            return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
+            return await first_to_succeed([partial(self._dial_at, address, place) for place in due], let_go)
         except Unreachable as error:
             raise self._why_not(node.address, places) or error from None
 
@@ -237,7 +237,7 @@ class ConnectionPool:
         )
         return next((reason.bare() for _, reason in filter(None, noted)), None)
 
-    async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
+    async def _dial_spare(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
         """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
         self._probe_home(self._paths.to_address(node.address).peer.domain)
         dialling = asyncio.create_task(self._dial_first(node, silent=pooled.place))
@@ -266,7 +266,7 @@ class ConnectionPool:
         until, reason = self._failed.get((address, place), (0.0, None))
         return reason if self._clock.monotonic() < until else None
 
-    async def _dial_noting(self, address: FederatedAddress, place: str) -> _Pooled:
+    async def _dial_at(self, address: FederatedAddress, place: str) -> _Pooled:
         key, began = (str(address), place), self._clock.monotonic()
         try:
             connection = await self._dial(address, place)
@@ -313,7 +313,7 @@ class ConnectionPool:
         """Dial an earlier path, and use the connection if the path has answered often enough."""
         ways = self._paths.to_address(key[0])
         try:
-            pooled = await self._dial_noting(ways.peer, place)
+            pooled = await self._dial_at(ways.peer, place)
         except CollectiveError:
             ways.tried(place, None)
             return
@@ -327,7 +327,7 @@ class ConnectionPool:
         is a renewal: the coordinator behind the local proxy takes the best path that works by now."""
         ways = self._paths.to_address(key[0])
         try:
-            new = await self._dial_noting(ways.peer, place)
+            new = await self._dial_at(ways.peer, place)
         except CollectiveError:
             if place != old.place:
                 ways.failed(place)
