@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation
 from support.memory import tmp_path as tmp_path
@@ -90,3 +90,34 @@ def test_an_interrupted_bundle_does_not_use_up_the_name(tmp_path: Path, monkeypa
     assert run("bob", "join", "--bundle", tmp_path / "bundle", "--endpoint", "127.0.0.1:8011") == 0
     assert run("alice", "bundle", "--member", "bob", "--out", tmp_path / "another") != 0
     assert set((tmp_path / "alice" / "identity").iterdir()) == keys, "bob's key does not stay here"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("file", "intact", "damaged"),
+    [
+        pytest.param("request", "02010030", "02010430", id="version of the request"),
+        pytest.param("request", "2b65700321", "2b65740321", id="algorithm of its key"),
+        pytest.param("bundle", "a003020102", "a003020106", id="version of the root"),
+        pytest.param("bundle", "2b65700321", "2b65740321", id="algorithm of the root's key"),
+        pytest.param("bundle", "0603551d1e", "0603551d0e", id="an extension twice"),
+        pytest.param("bundle", "0c14626f622e", "0c14626f622c", id="a comma in the member's domain"),
+    ],
+)
+def test_a_damaged_certificate_is_refused_in_words(tmp_path: Path, file: str, intact: str, damaged: str) -> None:
+    def run(home: str, *words: object) -> Result:
+        return CliRunner().invoke(collective, ["--home", str(tmp_path / home), "federation", *map(str, words)])
+
+    def carried(name: str) -> Path:
+        path = tmp_path / name
+        if name == file:
+            path.write_bytes(path.read_bytes().replace(bytes.fromhex(intact), bytes.fromhex(damaged), 1))
+        return path
+
+    run("alice", "init", "--domain", FEDERATION, "--member", "alice", "--endpoint", "127.0.0.1:8001")
+    run("bob", "join", "--member", "bob", "--request", tmp_path / "request", "--endpoint", "127.0.0.1:8011")
+    result = run("alice", "bundle", "--request", carried("request"), "--out", tmp_path / "bundle")
+    if file == "bundle":
+        result = run("bob", "join", "--bundle", carried("bundle"), "--endpoint", "127.0.0.1:8011")
+    assert isinstance(result.exception, Corrupt | Refused)
+    assert "certificate" in result.exception.message

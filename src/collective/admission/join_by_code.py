@@ -12,7 +12,6 @@ from hashlib import sha256
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -35,6 +34,7 @@ from collective.identity import (
     save_private_key,
     shown_fingerprint,
 )
+from collective.identity.certificates import X509_ERRORS
 from collective.identity.invite_code import InviteKeys
 from collective.identity.renewal import read_successor
 from collective.net.tls import Chain
@@ -102,7 +102,7 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
     terms = admission_pb2.InviteTerms.FromString(made[0].terms)
     try:
         root = x509.load_der_x509_certificate(reply.root_certificate)
-    except ValueError as error:
+    except X509_ERRORS as error:
         raise Corrupt("the root certificate in the answer cannot be read") from error
     if fingerprint(root) != terms.root_hash:
         raise Refused(OTHER_FEDERATION)
@@ -129,7 +129,7 @@ def _home_behind(root: x509.Certificate, federation_domain: str, chain: Chain, n
         trust.add_member(intermediates[0])
         kinds = frozenset({ComponentKind.COORDINATOR})
         return trust.verify(leaf, intermediates, now=now, kinds=kinds).member_domain
-    except (CollectiveError, ValueError, TypeError, InvalidSignature) as error:
+    except (CollectiveError, *X509_ERRORS) as error:
         reason = error.message if isinstance(error, CollectiveError) else "its certificate is broken"
         raise Refused(
             f"the server that answers knows the invite but is no home of {federation_domain}: {reason}",

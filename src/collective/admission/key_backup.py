@@ -11,7 +11,6 @@ from hashlib import sha256
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
@@ -27,6 +26,7 @@ from collective.identity import (
     save_certificate,
     save_private_key,
 )
+from collective.identity.certificates import X509_ERRORS
 from collective.identity.key_wrap import decrypt_backup, encrypt_backup
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.identity.renewal import can_renew, member_authority
@@ -108,7 +108,7 @@ def furnish_again(
     ca_key = Ed25519PrivateKey.from_private_bytes(keys.member_ca_key)
     try:
         member_ca.verify_directly_issued_by(root)
-    except (ValueError, TypeError, InvalidSignature) as error:
+    except X509_ERRORS as error:
         raise Corrupt("the certificate of the member's CA is not one of this federation") from error
     if fingerprint(root) != keys.root_hash or member_ca.public_key() != ca_key.public_key():
         raise Corrupt("the home that answers belongs to another federation than the key backup")

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TypeVar
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
@@ -37,7 +36,7 @@ from collective.identity import (
     load_private_key,
     load_trust_anchor,
 )
-from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
+from collective.identity.certificates import OID_FEDERATION_DOMAIN, X509_ERRORS, read_text_extension
 from collective.identity.renewal import take_authorities
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
@@ -209,8 +208,10 @@ def join_with_bundle(
 def read_csr(asked: admission_pb2.JoinRequest) -> x509.CertificateSigningRequest:
     """The certificate request in a request to join. Raises: Corrupt."""
     try:
-        return x509.load_der_x509_csr(asked.csr)
-    except ValueError as error:
+        csr = x509.load_der_x509_csr(asked.csr)
+        csr.public_key()  # parsed on first use
+        return csr
+    except X509_ERRORS as error:
         raise Corrupt("the certificate request in the join request is broken", "make it again there") from error
 
 
@@ -220,7 +221,7 @@ def _certificates(bundle: admission_pb2.Bundle) -> tuple[x509.Certificate, x509.
         root = x509.load_der_x509_certificate(bundle.root_certificate)
         ca = x509.load_der_x509_certificate(bundle.member_ca_certificate)
         root.verify_directly_issued_by(root)
-    except (ValueError, TypeError, InvalidSignature) as error:
+    except X509_ERRORS as error:
         raise Corrupt("a certificate in the bundle is broken", "have the bundle carried here again") from error
     trust = TrustStore(root, bundle.member_domain)
     trust.add_member(ca)

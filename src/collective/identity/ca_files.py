@@ -22,7 +22,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.core.address import member_domain, named_member, validate_domain
 from collective.core.errors import Conflict, Misconfigured, Refused
 from collective.identity.authority import MemberAuthority, RootAuthority, check_member_domain
-from collective.identity.certificates import OID_MEMBER_DOMAIN, ComponentKind, read_identity, read_text_extension
+from collective.identity.certificates import (
+    OID_MEMBER_DOMAIN,
+    X509_ERRORS,
+    ComponentKind,
+    read_identity,
+    read_text_extension,
+)
 from collective.identity.keys import (
     CURRENT_ROOT,
     FIRST_ROOT,
@@ -223,10 +229,12 @@ def _load_request(path: Path) -> x509.CertificateSigningRequest:
     try:
         with path.open("rb") as file:
             raw = file.read(CSR_LIMIT_BYTES)
-        return x509.load_pem_x509_csr(raw) if b"-----BEGIN" in raw else x509.load_der_x509_csr(raw)
+        request = x509.load_pem_x509_csr(raw) if b"-----BEGIN" in raw else x509.load_der_x509_csr(raw)
+        request.public_key()  # parsed on first use
+        return request
     except FileNotFoundError:
         raise Misconfigured(f"{path} is missing") from None
-    except (OSError, ValueError) as error:
+    except (OSError, *X509_ERRORS) as error:
         raise Misconfigured(
             f"{path} holds no certificate request that can be read",
             "make one with `collective federation ca request --member D`",

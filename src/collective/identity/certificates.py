@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 
 from collective.core.address import FederatedAddress, parse_address, validate_domain
@@ -24,6 +25,16 @@ OID_FEDERATED_ADDRESS = x509.ObjectIdentifier(f"{_ARC}.4")
 OID_CAPABILITIES = x509.ObjectIdentifier(f"{_ARC}.5")
 MAX_TEXT_BYTES = 0xFFFF  # what two bytes of length can say
 _UTF8_STRING = 0x0C
+X509_ERRORS = (
+    ValueError,
+    TypeError,
+    InvalidSignature,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+"""What `cryptography` raises for a damaged certificate or request; they have no common base."""
 
 
 class ComponentKind(StrEnum):
@@ -96,7 +107,7 @@ def read_text_extension(certificate: x509.Certificate, oid: x509.ObjectIdentifie
         value = certificate.extensions.get_extension_for_oid(oid).value
     except x509.ExtensionNotFound:
         return ""
-    except ValueError as error:
+    except X509_ERRORS as error:
         raise Corrupt(f"a certificate's extensions cannot be read: {error}") from error
     if not isinstance(value, x509.UnrecognizedExtension):
         raise Corrupt(f"extension {oid.dotted_string} has an unexpected form")
@@ -153,6 +164,7 @@ def read_authority(authority: x509.Certificate, federation_domain: str) -> str:
         federation = read_text_extension(authority, OID_FEDERATION_DOMAIN)
         basic = authority.extensions.get_extension_for_class(x509.BasicConstraints).value
         names = authority.extensions.get_extension_for_class(x509.NameConstraints)
+        own_names = {x509.DNSName(domain), x509.RFC822Name(domain)} if domain else set()
     except (Corrupt, ValueError, x509.ExtensionNotFound) as error:
         raise Refused(f"the certificate is not a member CA: {error}") from error
     if not domain:
@@ -162,7 +174,7 @@ def read_authority(authority: x509.Certificate, federation_domain: str) -> str:
     if not basic.ca or basic.path_length != 0:
         raise Refused(f"the CA of {domain} may make further CAs, or is none")
     permitted = set(names.value.permitted_subtrees or ())
-    if not names.critical or permitted != {x509.DNSName(domain), x509.RFC822Name(domain)}:
+    if not names.critical or permitted != own_names:
         raise Refused(f"the CA of {domain} is not bound to the names of its member")
     return domain
 

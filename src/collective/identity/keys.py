@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.whole_files import replacing_file
+from collective.identity.certificates import X509_ERRORS
 
 SECRETS = ("*.key", "*.secret")  # in a folder of keys
 FIRST_ROOT = "root-ca.crt"  # names the federation and its feeds, and stays
@@ -154,7 +155,7 @@ def load_certificate(path: Path) -> x509.Certificate:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except FileNotFoundError:
         raise Misconfigured(f"{path} is missing", "restore it from a backup of the home") from None
-    except (OSError, ValueError) as error:
+    except (OSError, *X509_ERRORS) as error:
         raise Misconfigured(f"{path} holds no certificate that can be read: {error}") from error
 
 

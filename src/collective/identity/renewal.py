@@ -8,14 +8,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, EllipticCurvePrivateKey, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.core.errors import CollectiveError, Refused
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
-from collective.identity.certificates import read_identity, valid_from, valid_until
+from collective.identity.certificates import X509_ERRORS, read_identity, valid_from, valid_until
 from collective.identity.keys import (
     CURRENT_ROOT,
     load_certificate,
@@ -73,7 +72,7 @@ def renew_ended(directory: Path, certificate_der: bytes, signature: bytes, now: 
         if not isinstance(key, EllipticCurvePublicKey):
             raise Refused("the certificate is not a machine's")
         key.verify(signature, RENEWAL_CONTEXT + certificate_der, ECDSA(SHA256()))
-    except (ValueError, TypeError, InvalidSignature) as error:
+    except X509_ERRORS as error:
         raise Refused("the certificate is not one of this home's machines, or another's key signed for it") from error
     return _renew(directory, certificate, now)
 
@@ -137,7 +136,7 @@ def read_successor(known: x509.Certificate, der: bytes, root: x509.Certificate) 
     try:
         offered = x509.load_der_x509_certificate(der)
         offered.verify_directly_issued_by(root)
-    except (ValueError, TypeError, InvalidSignature) as error:
+    except X509_ERRORS as error:
         raise Refused("a renewed certificate in the answer is not signed by this federation's root") from error
     if offered.public_key() != known.public_key() or offered.subject != known.subject:
         raise Refused("a renewed certificate in the answer is for another key or name")

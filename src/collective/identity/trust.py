@@ -16,13 +16,13 @@ from hashlib import sha256
 from typing import Any
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from OpenSSL import crypto
 
 from collective.core.errors import Corrupt, Refused
 from collective.identity.certificates import (
     OID_FEDERATION_DOMAIN,
+    X509_ERRORS,
     ComponentKind,
     PeerIdentity,
     fingerprint,
@@ -86,7 +86,7 @@ class TrustStore:
         domain = read_authority(authority, self.federation_domain)
         try:
             authority.verify_directly_issued_by(self._policy.root)
-        except (InvalidSignature, TypeError, ValueError) as error:
+        except X509_ERRORS as error:
             raise Refused(f"the CA of {domain} is not signed by the root of {self.federation_domain}") from error
         self._change({domain: authority})
 
