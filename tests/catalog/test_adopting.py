@@ -182,7 +182,7 @@ async def test_what_has_not_arrived_holds_up_no_other(world: World, monkeypatch:
     world.remove_alice()
     with world.bob.database.change() as connection:
         connection.execute("DELETE FROM keys WHERE feed_id = ?", (world.old.feed_id,))
-        note_joined(connection)
+        note_joined(world.bob.database)
 
     notifier = world.bob.notifier = Mock()
     service = ControlService(world.bob, Mock())

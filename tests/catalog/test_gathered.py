@@ -45,7 +45,7 @@ def test_together_is_as_apart(database: Database, seed: int) -> None:
     connection = database.connection()
     applied = 0
     for tree in (TOGETHER, APART):
-        make_root(connection, tree, NOW_NS)
+        make_root(database, tree, NOW_NS)
     for seq in range(1, 12):
         make = (lambda: likely_operation(rng, NOW_NS)) if rng.random() < 0.8 else (lambda: random_operation(rng))
         operations = [make() for _ in range(rng.choice([1, 40, 40]))]
@@ -63,8 +63,7 @@ def test_together_is_as_apart(database: Database, seed: int) -> None:
 
 def test_a_new_folder_is_not_moved_below_itself(database: Database) -> None:
     """The way up is looked at also where it was made in the same entry."""
-    connection = database.connection()
-    make_root(connection, TOGETHER, NOW_NS)
+    make_root(database, TOGETHER, NOW_NS)
     gathered = InodeTables(database, TOGETHER, 1, NOW_NS)
     for index, (parent, number) in enumerate([(1, 2), (2, 3), (3, 4)]):
         create = feed_pb2.Create(parent=parent, name=b"folder", inode=number, mode=0o040755)
@@ -76,7 +75,7 @@ def test_a_new_folder_is_not_moved_below_itself(database: Database) -> None:
 def test_a_folder_filled_is_touched_once(database: Database) -> None:
     """A thousand files in one folder change the folder's row once, and ask for its row once."""
     connection = database.connection()
-    make_root(connection, TOGETHER, NOW_NS)
+    make_root(database, TOGETHER, NOW_NS)
     said: list[str] = []
     connection.set_trace_callback(said.append)
     gathered = InodeTables(database, TOGETHER, 1, NOW_NS)

@@ -330,8 +330,8 @@ def test_placements_of_versions_to_come_do_not_stop_the_feed(folded: tuple[TestF
         pages=[b"p" * 32],
     )
     layout.members.append("bob.media.collective")
-    with bob.database.change() as connection:
-        apply_store_public(connection, store, feed_pb2.StorePublic(layouts=[layout]), base + 1)
+    with bob.database.change():
+        apply_store_public(bob.database, store, feed_pb2.StorePublic(layouts=[layout]), base + 1)
     assert bob.reader.placed_members(store, b"v" * 16) == ["bob.media.collective"]
 
 

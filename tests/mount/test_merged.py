@@ -227,7 +227,7 @@ def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes, path:
     store = homes.bob.reader.tree.datastore_at(b"/media", "bob.media.collective")[0]
     with homes.carol.database.change() as connection:
         connection.execute("DELETE FROM keys WHERE feed_id = ?", (store.feed_id,))
-        note_joined(connection)
+        note_joined(homes.carol.database)
     put(homes.carol, path + b"/hers.mkv")
     with pytest.raises(Refused, match="has not come yet"):
         homes.names()

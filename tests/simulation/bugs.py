@@ -215,12 +215,12 @@ def _late_keys_open_nothing(patch: pytest.MonkeyPatch) -> None:
     """Encrypted parts that came before their key are never applied."""
     original = EntryApplier.open_waiting
 
-    def open_waiting(self: EntryApplier, connection: Any, store_id: bytes) -> int:
+    def open_waiting(self: EntryApplier, store_id: bytes) -> int:
         feed = self.reader.feed(store_id)
         if feed is not None and feed.head.seq - feed.opened_seq > 1:
-            connection.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", (feed.id,))
+            self.database.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", feed.id)
             return 0
-        return original(self, connection, store_id)
+        return original(self, store_id)
 
     patch.setattr(EntryApplier, "open_waiting", open_waiting)
 

@@ -178,8 +178,8 @@ class World:
             followed_seq=head.seq,
             head=head,
         )
-        with self.own.database.change() as connection:
-            apply_statement(connection, domain, holding, DOMAINS[0])
+        with self.own.database.change():
+            apply_statement(self.own.database, domain, holding, DOMAINS[0])
 
     def hold_all(self) -> int:
         """Every home that answers takes what is placed on it; how many copies that were."""

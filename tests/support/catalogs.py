@@ -509,14 +509,14 @@ def rebuild(federation: TestFederation, catalog: Catalog, folder: Path) -> Catal
     )
     from collective.catalog.entries.entry import parse_entry
 
-    with fresh.database.change() as connection:
+    with fresh.database.change():
         for name, feed_id, key in catalog.database.rows("SELECT name, feed_id, key FROM keys"):
-            connection.execute("INSERT INTO keys VALUES (?, ?, ?)", (name, feed_id, key))
+            fresh.database.execute("INSERT INTO keys VALUES (?, ?, ?)", name, feed_id, key)
         for feed in catalog.reader.in_dependency_order(catalog.reader.heads()):
             (rows) = catalog.database.rows(
                 "SELECT e.entry FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? ORDER BY e.seq", feed
             )
             for (raw,) in rows:
                 assert isinstance(raw, bytes)
-                fresh.writer.applier.apply(connection, parse_entry(raw))
+                fresh.writer.applier.apply(parse_entry(raw))
     return fresh

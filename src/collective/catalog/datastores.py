@@ -344,11 +344,11 @@ def maintain(writer: FeedWriter, now: float) -> bool:
 
     Keys for us are opened; own DataStores get their hosts, a new key when a member lost READ, and missing wraps.
     """
-    with writer.database.change() as connection:
+    with writer.database.change():
         now = store_keys.time_for_keys(writer, now)
         changed = store_keys.open_wraps(writer) > 0
         for store in writer.reader.datastores():
-            changed = writer.applier.open_waiting(connection, store.feed_id) > 0 or changed
+            changed = writer.applier.open_waiting(store.feed_id) > 0 or changed
             if store.owner == writer.own_domain and not writer.is_unverified(store.feed_id):
                 changed = _maintain_own(writer, store, now) or changed
         if writer.own_is_admitted() and not writer.own_feed_is_unverified():

@@ -11,10 +11,10 @@ from collective.wire import admission_pb2, feed_pb2
 
 def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> None:
     """Keep a code's public half, in place of an earlier one for the same name."""
-    with writer.database.change() as connection:
-        connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
-        connection.execute(
-            "INSERT INTO enrolments VALUES (?, ?, ?, NULL)", (invite.id, name, invite.SerializeToString())
+    with writer.database.change():
+        writer.database.execute("DELETE FROM enrolments WHERE name = ?", name)
+        writer.database.execute(
+            "INSERT INTO enrolments VALUES (?, ?, ?, NULL)", invite.id, name, invite.SerializeToString()
         )
 
 
@@ -30,15 +30,15 @@ def find_enrolment(reader: Reader, id_: bytes) -> Invitation | None:
 
 def use_enrolment(writer: FeedWriter, id_: bytes, public_key: bytes, now_milliseconds: float) -> None:
     """Note the machine that a code is used for; the same one may come again. Raises: Refused."""
-    with writer.database.change() as connection:
+    with writer.database.change():
         found = find_enrolment(writer.reader, id_)
         assert found is not None
-        (key,) = connection.execute("SELECT public_key FROM enrolments WHERE id = ?", (id_,)).fetchone()
+        key = writer.database.value("SELECT public_key FROM enrolments WHERE id = ?", id_)
         if key == public_key:
             return
         if (state := found.state(now_milliseconds)) != "open":
             raise Refused(f"this code {'has expired' if state == 'expired' else 'is used up'}", "make a new one")
-        connection.execute("UPDATE enrolments SET public_key = ? WHERE id = ?", (public_key, id_))
+        writer.database.execute("UPDATE enrolments SET public_key = ? WHERE id = ?", public_key, id_)
 
 
 def enrolled_keys(reader: Reader) -> list[tuple[str, bytes]]:

@@ -64,8 +64,10 @@ def put_pages(writer: FeedWriter, names_and_pages: dict[bytes, bytes]) -> None:
 def hold(writer: FeedWriter, store_id: bytes, versions: Iterable[bytes]) -> None:
     """Record that versions of a DataStore are complete here, and state it in the member feed; also after a loss."""
     here = list(versions)
-    with writer.database.change() as connection:
-        connection.executemany("INSERT OR IGNORE INTO held VALUES (?, ?)", [(store_id, version) for version in here])
+    with writer.database.change():
+        writer.database.execute_many(
+            "INSERT OR IGNORE INTO held VALUES (?, ?)", [(store_id, version) for version in here]
+        )
         _state(writer, store_id, gained=here)
 
 
@@ -75,9 +77,9 @@ def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
     by_store: dict[bytes, list[bytes]] = {}
     for store_id, version in lost:
         by_store.setdefault(store_id, []).append(version)
-    with writer.database.change() as connection:
+    with writer.database.change():
         for store_id, versions in sorted(by_store.items()):
-            connection.executemany(
+            writer.database.execute_many(
                 "DELETE FROM held WHERE feed_id = ? AND version_id = ?", [(store_id, version) for version in versions]
             )
             _state(writer, store_id, lost=versions)

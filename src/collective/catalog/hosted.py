@@ -44,17 +44,17 @@ def note_counted(writer: FeedWriter, found_bytes: int, before: int | None, held_
 def note_arrived(writer: FeedWriter, size_bytes: int) -> None:
     """So much came with versions that are about to be stated."""
     is_first = not writer.reader.hosted_bytes(writer.own_domain, arrived=True)
-    with writer.database.change() as connection:
+    with writer.database.change():
         if is_first:  # nothing else needs to be counted
-            connection.execute("INSERT OR IGNORE INTO meta VALUES (?, 0)", (_KEY,))
-        connection.execute("UPDATE meta SET value = value + ? WHERE key = ?", (size_bytes, _KEY))
+            writer.database.execute("INSERT OR IGNORE INTO meta VALUES (?, 0)", _KEY)
+        writer.database.execute("UPDATE meta SET value = value + ? WHERE key = ?", size_bytes, _KEY)
 
 
 def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
     """A node had room for a large copy, which may take days to arrive."""
-    with writer.database.change() as connection:
-        last = connection.execute("SELECT max(value) FROM meta WHERE key GLOB ?", (f"{_BEGUN}*",)).fetchone()[0] or 0
-        connection.execute("DELETE FROM meta WHERE key GLOB ? AND value <= ?", (f"{_BEGUN}*", last + 1 - BEGUN_KEPT))
+    with writer.database.change():
+        last = writer.database.value("SELECT max(value) FROM meta WHERE key GLOB ?", f"{_BEGUN}*") or 0
+        writer.database.execute("DELETE FROM meta WHERE key GLOB ? AND value <= ?", f"{_BEGUN}*", last + 1 - BEGUN_KEPT)
         writer.database.set_meta(f"{_BEGUN}{version_id.hex()} {node}", last + 1)
 
 

@@ -35,8 +35,8 @@ def open_waiting(writer: FeedWriter) -> Iterator[None]:
         "SELECT feed_id FROM datastores JOIN feeds USING (feed_id) WHERE opened_seq < seq"
     ):
         while writer.applier.waits_to_be_opened(store_id):
-            with writer.database.change() as connection:
-                if not writer.applier.open_waiting(connection, store_id):
+            with writer.database.change():
+                if not writer.applier.open_waiting(store_id):
                     break
             yield
 

@@ -54,17 +54,15 @@ def failed_members(writer: FeedWriter) -> frozenset[str]:
 
 def note_examined(writer: FeedWriter, domain: str, examined: Examined) -> None:
     """Keep how a member did, and forget copies that are not to be there any more."""
-    with writer.database.change() as connection:
-        connection.execute(
+    with writer.database.change():
+        writer.database.execute(
             "DELETE FROM unproven_copies AS u WHERE u.domain = ? AND NOT EXISTS (SELECT 1 FROM copies c"
             " WHERE c.feed_id = u.feed_id AND c.version_id = u.version_id AND c.domain = u.domain AND NOT c.released)",
-            (domain,),
+            domain,
         )
-        connection.execute(
-            "INSERT OR REPLACE INTO examined_members VALUES (?, ?, ?)",
-            (domain, int(examined.asked_until * 1000), examined.failed),
-        )
-        note_change(connection)
+        values = domain, int(examined.asked_until * 1000), examined.failed
+        writer.database.execute("INSERT OR REPLACE INTO examined_members VALUES (?, ?, ?)", *values)
+        note_change(writer.database)
 
 
 def silent_seconds(writer: FeedWriter, domain: str) -> float:
@@ -94,8 +92,8 @@ def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int)
 
 def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb2.Placement]) -> None:
     """Sign placements in an own DataStore. A member that stated a copy before its placement has to prove it."""
-    with writer.database.change() as connection:
-        connection.executemany(
+    with writer.database.change():
+        writer.database.execute_many(
             "INSERT OR IGNORE INTO unproven_copies SELECT domain, feed_id, version_id, NULL FROM examined_members"
             " JOIN stated_copies USING (domain) WHERE feed_id = ?1 AND version_id = ?2 AND domain = ?3 AND held"
             " AND NOT EXISTS (SELECT 1 FROM placements WHERE feed_id = ?1 AND version_id = ?2 AND domain = ?3)",
@@ -106,22 +104,22 @@ def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb
 
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:
     """Bytes of these copies were shown: they count."""
-    with writer.database.change() as connection:
-        connection.executemany(
+    with writer.database.change():
+        writer.database.execute_many(
             "DELETE FROM unproven_copies WHERE domain = ? AND feed_id = ? AND version_id = ?",
             [(domain, *version) for version in versions],
         )
-        note_change(connection)
+        note_change(writer.database)
 
 
 def note_missed(writer: FeedWriter, domain: str, missed: Iterable[tuple[Version, float]]) -> None:
     """Bytes of these copies are missing, at that place in each: they do not count until shown."""
-    with writer.database.change() as connection:
-        connection.executemany(
+    with writer.database.change():
+        writer.database.execute_many(
             "INSERT INTO unproven_copies VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET missed_at = excluded.missed_at",
             [(domain, *version, place) for version, place in missed],
         )
-        note_change(connection)
+        note_change(writer.database)
 
 
 def missed_members(writer: FeedWriter, version: Version) -> frozenset[str]:

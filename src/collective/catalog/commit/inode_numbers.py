@@ -97,10 +97,10 @@ def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | Non
 
     The stock of an own DataStore fills itself and never runs out, in recovery mode from the gap.
     """
-    with writer.database.change() as connection:
+    with writer.database.change():
         query = "SELECT first, first + count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"
         if (row := writer.database.row(query, store_id)) is not None:
-            connection.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", (store_id, row[0]))
+            writer.database.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", store_id, row[0])
             # a restored database has numbers in stock that were used after its backup
             if not (held := _unused(writer, writer.reader.store(store_id).store_number, range(*row))):
                 return take_numbers(writer, store_id, count)

@@ -77,11 +77,11 @@ def enqueue(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], *, n
     A change that is in the feed here already is not queued again: its number is 0. `now` in seconds since 1970.
     Raises: Refused (a change without id), Full.
     """
-    with writer.database.change() as connection:
+    with writer.database.change():
         store = writer.reader.store(store_id)
-        (count,) = connection.execute(_QUEUED_AT_MOST).fetchone()
+        count = writer.database.value(_QUEUED_AT_MOST)
         if count + len(changes) > MAX_QUEUED_PER_STORE:
-            (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
+            count = writer.database.value("SELECT count(*) FROM staged WHERE feed_id = ?", store_id)
         if count + len(changes) > MAX_QUEUED_PER_STORE:
             raise Full(f"{count} changes wait for {store.owner} already", "see what is pending: collective pending")
         return _add_rows(writer, store_id, changes, now)
@@ -119,7 +119,7 @@ def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], no
         key = one.operation.id.writer, one.operation.id.random
         if key[0] != writer.own_domain or len(key[1]) != ID_BYTES:
             raise Refused("a change without an id of this home cannot be queued")
-        if known := connection.execute(_NUMBER_OF, key).fetchall():
+        if known := writer.database.rows(_NUMBER_OF, *key):
             numbers.append(known[0][0])
             continue
         layout = one.layout if one.HasField("layout") else None
@@ -205,9 +205,9 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
     """
     statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ? WHERE number = ?"
     store_of, not_written = cache(writer.reader.store), set()
-    with writer.database.change() as connection:
+    with writer.database.change():
         for number, outcome in zip(numbers, outcomes, strict=True):
-            row = connection.execute("SELECT feed_id, operation FROM staged WHERE number = ?", (number,)).fetchone()
+            row = writer.database.row("SELECT feed_id, operation FROM staged WHERE number = ?", number)
             if row is None:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
@@ -217,12 +217,12 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
                     not_written.add(operation.set_content.inode)
                 elif replacing_inode(operation) in not_written:  # for `retry_refused`; earlier releases do not say so
                     reason = NOT_WRITTEN + reason.removeprefix(NOT_WRITTEN)
-                connection.execute(statement, (REFUSED, reason, kind in _KEEPS_CONTENT, number))
+                writer.database.execute(statement, REFUSED, reason, kind in _KEEPS_CONTENT, number)
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 if store_of(row[0]).readable:
-                    connection.execute(statement, (DONE, outcome.reason, True, number))
+                    writer.database.execute(statement, DONE, outcome.reason, True, number)
                 else:
-                    connection.execute("DELETE FROM staged WHERE number = ?", (number,))
+                    writer.database.execute("DELETE FROM staged WHERE number = ?", number)
         _note_queued(writer)
 
 
@@ -328,10 +328,10 @@ def retry_refused(writer: FeedWriter) -> int:
     refused content was discarded is dropped: it would replace a file by an empty one.
     """
     database = writer.database
-    with database.change() as connection:
+    with database.change():
         written, emptied = set(), []
         query = "SELECT number, feed_id, reason, operation FROM staged WHERE state = ? ORDER BY number"
-        for number, store_id, reason, raw in connection.execute(query, (REFUSED,)):
+        for number, store_id, reason, raw in database.connection().execute(query, (REFUSED,)):
             operation = Change.FromString(raw).operation
             written.add((store_id, operation.set_content.inode))
             if reason.startswith(NOT_WRITTEN) and (store_id, operation.rename.inode) not in written:

@@ -197,13 +197,15 @@ class Database:
 
     def execute(self, statement: str, *values: object) -> int:
         """One statement as a `change`; how many rows it changed."""
-        with self.change() as connection:
-            return connection.execute(statement, values).rowcount
+        if self._writing is not None and self._writer_thread == threading.get_ident():  # spares a nested `change`
+            return self._writing.execute(statement, values).rowcount
+        with self.change():
+            return self.execute(statement, *values)
 
-    def execute_many(self, statement: str, rows: Iterable[Sequence[object]]) -> None:
-        """One statement for each row of values, as one `change`."""
+    def execute_many(self, statement: str, rows: Iterable[Sequence[object]]) -> int:
+        """As `execute`, for each row of values."""
         with self.change() as connection:
-            connection.executemany(statement, rows)
+            return connection.executemany(statement, rows).rowcount
 
     def meta(self, key: str) -> int | None:
         """The number that the table `meta` has under a key."""
@@ -212,6 +214,10 @@ class Database:
     def set_meta(self, key: str, value: int) -> None:
         """Keep a number under a key, as a `change`."""
         self.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", key, value)
+
+    def increment(self, key: str, by: int = 1) -> None:
+        """Add to the number under a key, which begins at 0, as a `change`."""
+        self.execute("INSERT INTO meta VALUES (?1, ?2) ON CONFLICT DO UPDATE SET value = value + ?2", key, by)
 
     def move_marks(self, tree: int, new_tree: int) -> None:
         """Move pins and times of reading (catalog/retention), which `meta` has as KIND TREE INODE."""

@@ -7,7 +7,6 @@ stands, whatever it says: what cannot be done of it is skipped (catalog/state/at
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Sequence
 from functools import partial
 
@@ -17,7 +16,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.catalog.entries.chain_rules import FeedState, check_follows
 from collective.catalog.entries.entry import (
-    Body,
     ParsedEntry,
     decode,
     epoch_start_of,
@@ -87,82 +85,65 @@ class EntryApplier:
                     return signing_public_key(operation.signing_key.certificate, authority, domain)
         raise NotFound(f"the signing key of {domain} has not arrived yet")
 
-    def apply(
-        self,
-        connection: sqlite3.Connection,
-        entry: ParsedEntry,
-        *,
-        is_new: bool = False,
-        applied: InodeTables | None = None,
-    ) -> None:
+    def apply(self, entry: ParsedEntry, *, is_new: bool = False, applied: InodeTables | None = None) -> None:
         """Verify, chain, store, apply; inside a transaction. `is_new`, `applied`: as for `open_entry`."""
         header = entry.header
         kind, owner = self.verify(entry)
         feed = self.reader.feed(header.feed_id)
         check_follows(feed.head if feed else FeedState(), entry, epoch_start_of(entry, kind))
         if feed is None:
-            number = applying.add_feed(connection, header.feed_id, kind, owner)
-            applying.note_joined(connection)
+            number = applying.add_feed(self.database, header.feed_id, kind, owner)
+            applying.note_joined(self.database)
         else:
             number = feed.id
-        applying.set_head(connection, number, FeedState.after(entry))
-        connection.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", (number, header.seq, entry.hash, entry.raw))
-        note_entry(connection, number, header)
-        self.change_tables(connection, entry, kind, owner, number)
+        applying.set_head(self.database, number, FeedState.after(entry))
+        self.database.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", number, header.seq, entry.hash, entry.raw)
+        self.change_tables(entry, kind, owner, number)
         tree, opened_seq = (feed.tree, feed.opened_seq) if feed else (number, 0)
         is_next = kind == "store" and opened_seq == header.seq - 1  # else others wait before it (`open_waiting`)
         if is_next and applying.open_entry(self.database, tree, entry, is_new=is_new, applied=applied):
-            connection.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", (number,))
-        applying.note_stamp(connection, header.lamport)
-        applying.note_change(connection)
+            self.database.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", number)
+        applying.note_stamp(self.database, header.lamport)
+        applying.note_change(self.database)
 
-    def change_tables(
-        self, connection: sqlite3.Connection, entry: ParsedEntry, kind: str, owner: str, number: int
-    ) -> None:
-        """Apply the public part of a verified and stored entry to the derived tables; inside a transaction."""
+    def change_tables(self, entry: ParsedEntry, kind: str, owner: str, number: int) -> None:
+        """Apply the public part of a verified and stored entry to the derived tables; inside a transaction.
+
+        Raises: Corrupt when a store's first entry does not begin a feed of its owner; there is no such feed then.
+        """
         header = entry.header
+        note_entry(self.database, number, header)
         body = parse_body(kind, entry.public_part)
         if entry.public_part and not body.ByteSize():
-            applying.record_refusal(connection, number, header.seq, 0, "its public part cannot be decoded")
+            applying.record_refusal(self.database, number, header.seq, 0, "its public part cannot be decoded")
+        if body.HasField("epoch_start"):
+            cut_statements(self.database, header.feed_id, header.epoch_number, body.epoch_start.base.seq)
         if isinstance(body, feed_pb2.StorePublic):
-            self.change_by_public_part(connection, header, body, owner)
+            query = "SELECT feed_id FROM members WHERE domain = ?"
+            if header.seq == 1 and self.database.value(query, owner) != body.start.member_feed_id:
+                raise Corrupt("a store feed names another owner than its definition")
+            applying.apply_store_public(self.database, header.feed_id, body, header.seq)
             return
-        _note_epoch(connection, header, body)
         operations: Sequence[Operation] = body.operations
         for index, operation in enumerate(operations):
             reason = applying.APPLIED_BEFORE
-            if applying.absorb(connection, operation.id, number, header.seq):
-                reason = attempt(connection, partial(self._apply_operation, connection, operation, header, owner))
+            if applying.absorb(self.database, operation.id, number, header.seq):
+                reason = attempt(self.database, partial(self._apply_operation, operation, header, owner))
                 if operation.WhichOneof("change") in ("datastore", "revocation"):  # mounts reload their trust too
-                    applying.note_joined(connection)
+                    applying.note_joined(self.database)
                 elif operation.WhichOneof("change") != "holding":
-                    applying.note_settings(connection)
+                    self.database.increment("settings")  # see `Reader.settings_counter`
             if reason:
-                applying.record_refusal(connection, number, header.seq, index, reason)
+                applying.record_refusal(self.database, number, header.seq, index, reason)
         if kind == "root":
-            applying.note_joined(connection)  # the member list's order is who was first
+            applying.note_joined(self.database)  # the member list's order is who was first
 
-    def _apply_operation(
-        self, connection: sqlite3.Connection, operation: Operation, header: feed_pb2.Header, owner: str
-    ) -> str:
+    def _apply_operation(self, operation: Operation, header: feed_pb2.Header, owner: str) -> str:
         if isinstance(operation, feed_pb2.MemberOperation):
-            return apply_member_operation(connection, owner, operation, header, self.reader.own_domain)
-        return apply_root_operation(connection, operation, header.seq, self.federation_domain, self.root_certificate)
+            return apply_member_operation(self.database, owner, operation, header, self.reader.own_domain)
+        return apply_root_operation(self.database, operation, header.seq, self.federation_domain, self.root_certificate)
 
-    def change_by_public_part(
-        self, connection: sqlite3.Connection, header: feed_pb2.Header, body: feed_pb2.StorePublic, owner: str
-    ) -> None:
-        """Apply the public part of a store's entry; inside a transaction.
-
-        Raises: Corrupt when the first entry does not begin a feed of its owner; there is no such feed then.
-        """
-        _note_epoch(connection, header, body)
-        query = "SELECT feed_id FROM members WHERE domain = ?"
-        if header.seq == 1 and self.database.value(query, owner) != body.start.member_feed_id:
-            raise Corrupt("a store feed names another owner than its definition")
-        applying.apply_store_public(connection, header.feed_id, body, header.seq)
-
-    def open_waiting(self, connection: sqlite3.Connection, store_id: bytes) -> int:
+    def open_waiting(self, store_id: bytes) -> int:
         """Apply encrypted parts in order, as far as their keys are here; returns how many. One slice at a time."""
         feed = self.reader.feed(store_id)
         if feed is None:
@@ -171,8 +152,8 @@ class EntryApplier:
             return 0  # the tree that the first entry here goes on from is still to come (catalog/snapshots/load)
         seq = shadow_tree.open_stored(self.database, feed, feed.tree, feed.opened_seq, feed.head.seq)
         if seq > feed.opened_seq:
-            connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (seq, feed.id))
-            applying.note_change(connection)
+            self.database.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", seq, feed.id)
+            applying.note_change(self.database)
         return seq - feed.opened_seq
 
     def waits_to_be_opened(self, feed_id: bytes) -> bool:
@@ -187,8 +168,3 @@ class EntryApplier:
             return False
         entry = parse_entry(row[0])
         return not entry.encrypted_part or self.reader.store_key(entry.header.key_name) is not None
-
-
-def _note_epoch(connection: sqlite3.Connection, header: feed_pb2.Header, body: Body) -> None:
-    if body.HasField("epoch_start"):
-        cut_statements(connection, header.feed_id, header.epoch_number, body.epoch_start.base.seq)

@@ -12,7 +12,6 @@ fork             kept as evidence; the feed is taken no further, and at its owne
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import Feed, FeedState, Fork, Gap, Step, judge
@@ -121,18 +120,18 @@ class FeedReceiver:
                 makes_tree = kind == "store" and feed.dropped_seq <= kept and kept > 0 and feed.opened_seq > 0
                 if makes_tree and not at_once and not is_made(self._applier, feed, kept):
                     raise GoesBack(feed.feed_id, kept)
-                with self._database.change() as connection:
-                    self._unapply(connection, feed, kept)
+                with self._database.change():
+                    self._unapply(feed, kept)
                     if kept == base.seq:
-                        self._applier.apply(connection, entry)
+                        self._applier.apply(entry)
                     if own:
                         self._writer.note_taken_back(feed.feed_id)
                 if kept != base.seq:
                     raise Gap(f"entry {entry.header.seq} came, {kept + 1} is next", "the missing entries are pulled")
             case Step.NEXT:
-                with self._database.change() as connection:
+                with self._database.change():
                     policy_epoch = self._reader.policy_epoch() if kind == "member" else 0
-                    self._applier.apply(connection, entry)
+                    self._applier.apply(entry)
                     if policy_epoch and policy_epoch != self._reader.policy_epoch():
                         open_wraps(self._writer)  # a DataStore has a new key: its readers must never be without it
                     if own:
@@ -166,15 +165,15 @@ class FeedReceiver:
                     f"entry {entry.header.seq} came, what it follows is missing", "the missing entries are pulled"
                 )
             between[:0], base = epoch, start.base
-        with self._database.change() as connection:
-            self._unapply(connection, feed, base.seq)
+        with self._database.change():
+            self._unapply(feed, base.seq)
             for one in (*between, entry):
-                self._applier.apply(connection, one)
+                self._applier.apply(one)
             self._writer.note_taken_back(feed.feed_id)
             self._check_signer()
 
-    def _unapply(self, connection: sqlite3.Connection, feed: Feed, kept_seq: int) -> None:
-        count = unapply(self._applier, connection, feed, kept_seq)
+    def _unapply(self, feed: Feed, kept_seq: int) -> None:
+        count = unapply(self._applier, feed, kept_seq)
         self._writer.observer.warning("catalog.unapplied", feed=feed.feed_id.hex(), kept=kept_seq, entries=count)
 
     def _own_came(self, feed: Feed, entry: ParsedEntry, standing: bytes | None) -> bool:
@@ -211,15 +210,17 @@ class FeedReceiver:
         return entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
 
     def _set_aside(self, entry: ParsedEntry) -> None:
-        with self._database.change() as connection:
-            keep_abandoned(connection, entry)
+        with self._database.change():
+            keep_abandoned(self._database, entry)
 
     def _keep_fork(self, entry: ParsedEntry) -> None:
         """Keep an entry that contradicts the chain, and the one that is here, as evidence; the feed is taken no
         further."""
         header = entry.header
-        with self._database.change() as connection:
-            connection.execute("INSERT OR IGNORE INTO forks VALUES (?, ?, ?)", (header.feed_id, header.seq, entry.raw))
-            connection.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", (header.feed_id,))
-            note_change(connection)
+        with self._database.change():
+            self._database.execute(
+                "INSERT OR IGNORE INTO forks VALUES (?, ?, ?)", header.feed_id, header.seq, entry.raw
+            )
+            self._database.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", header.feed_id)
+            note_change(self._database)
         self._writer.observer.error("catalog.fork", feed=header.feed_id.hex(), seq=header.seq)

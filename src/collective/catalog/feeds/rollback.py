@@ -7,15 +7,14 @@ The result equals a complete rebuild (tested). A store's tree may be rebuilt bef
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 
+from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed, FeedState
-from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state import stores as applying
-from collective.catalog.state.epochs import keep_abandoned, note_entry
+from collective.catalog.state.epochs import keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
 from collective.core.errors import Conflict
 
@@ -38,7 +37,7 @@ def go_back(applier: EntryApplier, feed_id: bytes, kept_seq: int) -> Iterator[No
     applier.made_beside[feed_id] = shadow_tree.Made(tree, kept_seq, opened, feed.dropped_seq)
 
 
-def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, kept_seq: int) -> int:
+def unapply(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:
     """Roll a feed back to its entry `kept_seq` (0: to nothing); returns how many entries were rolled back. Inside a
     change.
 
@@ -50,42 +49,42 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
             f" {feed.dropped_seq} that stands for its entries here",
             "its owner started from a copy that is too old; the newest copy of its database mends it",
         )
-    later = "FROM entries WHERE feed = ? AND seq > ?"
-    for (raw,) in connection.execute(f"SELECT entry {later} ORDER BY seq", (feed.id, kept_seq)):
-        keep_abandoned(connection, parse_entry(raw))
-    count = connection.execute(f"DELETE {later}", (feed.id, kept_seq)).rowcount
-    _forget(connection, feed)
+    database = applier.database
+    for entry in applying.stored_entries(database, feed.id, kept_seq):
+        keep_abandoned(database, entry)
+    count = database.execute("DELETE FROM entries WHERE feed = ? AND seq > ?", feed.id, kept_seq)
+    _forget(database, feed)
     if kept_seq:
         if feed.kind == "store":
             _show_earlier(applier, feed, kept_seq)
-        _rebuild(applier, connection, feed)
+        _rebuild(applier, feed)
     else:
-        shadow_tree.forget(connection, feed.tree)
-        connection.execute("DELETE FROM epochs WHERE feed = ?", (feed.id,))
-        connection.execute("DELETE FROM feeds WHERE id = ?", (feed.id,))
-    applying.note_change(connection)
-    applying.note_joined(connection)
+        shadow_tree.forget(database, feed.tree)
+        database.execute("DELETE FROM feeds WHERE id = ?", feed.id)
+    applying.note_change(database)
+    applying.note_joined(database)
     return count
 
 
-def _forget(connection: sqlite3.Connection, feed: Feed) -> None:
+def _forget(database: Database, feed: Feed) -> None:
     """Delete everything that derives from this feed alone."""
     if feed.kind == "store":
-        applying.forget_public(connection, feed.id, feed.feed_id)
-        connection.execute("UPDATE holdings SET seq = head_seq WHERE feed_id = ?", (feed.feed_id,))
+        applying.forget_public(database, feed.id, feed.feed_id)
+        database.execute("UPDATE holdings SET seq = head_seq WHERE feed_id = ?", feed.feed_id)
         return
-    shadow_tree.forget(connection, feed.tree)
+    shadow_tree.forget(database, feed.tree)
+    database.execute("DELETE FROM epochs WHERE feed = ?", feed.id)
     if feed.kind == "root":
-        connection.execute("DELETE FROM members")
-        connection.execute("DELETE FROM redemptions")
+        database.execute("DELETE FROM members")
+        database.execute("DELETE FROM redemptions")
         return
     stores = "feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?)"
-    connection.execute(f"DELETE FROM wraps WHERE {stores}", (feed.owner,))
+    database.execute(f"DELETE FROM wraps WHERE {stores}", feed.owner)
     for table in ("datastores", "grants", "invites", "invite_grants"):
-        connection.execute(f"DELETE FROM {table} WHERE owner = ?", (feed.owner,))
+        database.execute(f"DELETE FROM {table} WHERE owner = ?", feed.owner)
     by_domain = ("revocations", "signing_keys", "cards", "stated_copies", "holdings", "key_backups", "recovery_notices")
     for table in by_domain:
-        connection.execute(f"DELETE FROM {table} WHERE domain = ?", (feed.owner,))
+        database.execute(f"DELETE FROM {table} WHERE domain = ?", feed.owner)
 
 
 def is_made(applier: EntryApplier, feed: Feed, kept_seq: int) -> bool:
@@ -103,25 +102,15 @@ def _show_earlier(applier: EntryApplier, feed: Feed, kept_seq: int) -> None:
     shadow_tree.show(applier.database, feed.id, made.tree, made.opened_seq)
 
 
-def _rebuild(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed) -> None:
+def _rebuild(applier: EntryApplier, feed: Feed) -> None:
     """Load the snapshot if entries were deleted, then apply the remaining entries one by one. Of a store only their
     public parts: its tree exists already."""
-    head = FeedState()
+    database, head = applier.database, FeedState()
     if feed.dropped_seq:
-        load_public(applier.reader, connection, feed.id, feed.feed_id, feed.dropped_seq)
-        first = next(stored_blocks(connection, feed.feed_id, feed.dropped_seq, encrypted=False))
+        load_public(applier.reader, feed.id, feed.feed_id, feed.dropped_seq)
+        first = next(stored_blocks(database.connection(), feed.feed_id, feed.dropped_seq, encrypted=False))
         head = FeedState.at_base(read_head(first, feed.feed_id, encrypted=False))
-    else:
-        connection.execute("DELETE FROM epochs WHERE feed = ?", (feed.id,))
-    for (raw,) in connection.execute(
-        "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", (feed.id, feed.dropped_seq)
-    ):
-        entry = parse_entry(raw)
+    for entry in applying.stored_entries(database, feed.id, feed.dropped_seq):
         head = FeedState.after(entry)
-        note_entry(connection, feed.id, entry.header)
-        if feed.kind == "store":
-            public = parse_store_public(entry.public_part)
-            applier.change_by_public_part(connection, entry.header, public, feed.owner)
-        else:
-            applier.change_tables(connection, entry, feed.kind, feed.owner, feed.id)
-    applying.set_head(connection, feed.id, head)
+        applier.change_tables(entry, feed.kind, feed.owner, feed.id)
+    applying.set_head(database, feed.id, head)

@@ -105,11 +105,11 @@ def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> boo
 def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
     """Durably: nothing is signed on the feed until its new epoch opens. Earlier answers of members do not count."""
     writer.member_responses.answered.clear()
-    with writer.database.change() as connection:
-        connection.execute("INSERT OR REPLACE INTO doubts VALUES (?, ?)", (feed_id, reason))
+    with writer.database.change():
+        writer.database.execute("INSERT OR REPLACE INTO doubts VALUES (?, ?)", feed_id, reason)
         # numbers in stock may have been handed out in what is lost; other owners lease fresh ones meanwhile
-        connection.execute("DELETE FROM number_stock")
-        note_change(connection)
+        writer.database.execute("DELETE FROM number_stock")
+        note_change(writer.database)
 
 
 def is_returning(database: Path) -> bool:

@@ -23,9 +23,9 @@ from collective.wire import feed_pb2
 def keep_key(writer: FeedWriter, store_id: bytes, key: bytes) -> bytes:
     """Remember a key of this home; its name."""
     name = key_name_of(key)
-    with writer.database.change() as connection:
-        connection.execute("INSERT OR IGNORE INTO keys VALUES (?, ?, ?)", (name, store_id, key))
-        note_joined(connection)
+    with writer.database.change():
+        writer.database.execute("INSERT OR IGNORE INTO keys VALUES (?, ?, ?)", name, store_id, key)
+        note_joined(writer.database)
     return name
 
 

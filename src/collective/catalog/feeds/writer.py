@@ -351,7 +351,7 @@ class FeedWriter:
         applied: InodeTables | None = None,
     ) -> feed_pb2.Position:
         self.check_verified(feed_id)
-        with self.database.change() as connection:
+        with self.database.change():
             feed = self.reader.feed(feed_id)
             if feed is not None and feed.forked:
                 raise Misconfigured(
@@ -374,7 +374,7 @@ class FeedWriter:
                 secret_plain=secret_plain,
                 store_key=store_key,
             )
-            self.applier.apply(connection, entry, is_new=True, applied=applied)
+            self.applier.apply(entry, is_new=True, applied=applied)
             position = self._unannounced[feed_id] = FeedState.after(entry).position()
             self._announced.setdefault(feed_id, 0)
             return position

@@ -9,12 +9,12 @@ from collective.catalog.queries.reader import Reader
 
 def want_pages(writer: FeedWriter) -> None:
     """Request a search for missing pages."""
-    writer.database.execute("UPDATE meta SET value = value + 1 WHERE key = 'pages_wanted'")
+    writer.database.increment("pages_wanted")
 
 
 def end_search(writer: FeedWriter, requests: int) -> None:
     """No page is missing, unless more requests came during the search."""
-    writer.database.execute("UPDATE meta SET value = value - ? WHERE key = 'pages_wanted'", requests)
+    writer.database.increment("pages_wanted", -requests)
 
 
 def pages_wanted(reader: Reader) -> int:

@@ -23,11 +23,13 @@ def open_epochs(writer: FeedWriter) -> bool:
     own = _own_feed_ids(writer)
     if any(_lacks_tree(writer, feed_id) for feed_id in own):
         return False  # a change would be judged by a tree that is not all there
-    with writer.database.change() as connection:
+    with writer.database.change():
         unverified = filter(writer.is_unverified, own)
         stopped = writer.member_responses.stopped
         opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
-        connection.executemany("DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)])
+        writer.database.execute_many(
+            "DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)]
+        )
         if opening:
             want_pages(writer)
         if writer.own_member_feed() in opening:
@@ -38,7 +40,7 @@ def open_epochs(writer: FeedWriter) -> bool:
         if not excused(writer) - writer.member_responses.answered:
             for feed_id in set(writer.unverified_feeds()) - set(own):
                 # all members answered and none knows what it was: it never left this home
-                connection.execute("DELETE FROM doubts WHERE feed_id = ?", (feed_id,))
+                writer.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
                 writer.member_responses.lost.add(feed_id)
                 writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():

@@ -52,12 +52,13 @@ def replay(writer: FeedWriter, now: float) -> bool:
             feed_id,
             ENTRIES_PER_ROUND - done,
         ):
-            with writer.database.change() as connection:
+            with writer.database.change():
                 if not _replay_entry(writer, kind, parse_entry(raw), now):
                     break  # its key is on the way; what comes after it waits too
-                connection.execute(
+                values = feed_id, epoch, seq, hash_
+                writer.database.execute(
                     "UPDATE abandoned SET replayed = 1 WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
-                    (feed_id, epoch, seq, hash_),
+                    *values,
                 )
             done += 1
     return done > 0

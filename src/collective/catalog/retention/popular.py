@@ -72,13 +72,13 @@ def note_read(writer: FeedWriter, read: Mapping[bytes, float], stores: Collectio
     """Mounts read these contents (version -> seconds since 1970); those in other DataStores than `stores` (numbers) do
     not matter, nor those in one that was adopted."""
     shown = {store.store_number for store in writer.reader.datastores() if not store.is_hidden}.intersection(stores)
-    with writer.database.change() as connection:
+    with writer.database.change():
         for version_id, now in read.items():
             files = writer.database.rows("SELECT store, number FROM inodes WHERE version_id = ?", version_id)
             if place := next((f"{store} {number}" for store, number in files if store in shown), None):
                 _note(writer, place, int(now))
         oldest = int(max(read.values())) - REMEMBERED_SECONDS
-        connection.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", (oldest,))
+        writer.database.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", oldest)
         for kind in (_READ, POPULAR):
             keep_newest(writer, kind, MOST_FILES)
 

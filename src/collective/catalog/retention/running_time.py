@@ -24,8 +24,8 @@ def running_seconds(writer: FeedWriter) -> int:
 
 def note_running(writer: FeedWriter, seconds: int) -> int:
     """It ran so much longer; how long in all. Heads are noted when their day is over."""
-    with writer.database.change() as connection:
-        connection.execute("UPDATE meta SET value = value + ? WHERE key = 'running_seconds'", (seconds,))
+    with writer.database.change():
+        writer.database.increment("running_seconds", seconds)
         now = running_seconds(writer)
         rows = writer.database.rows(
             "SELECT f.feed_id, f.epoch_number, f.epoch_id, f.seq FROM feeds f WHERE f.kind = 'store' AND f.owner = ?"
@@ -35,7 +35,7 @@ def note_running(writer: FeedWriter, seconds: int) -> int:
         )
         for feed_id, *head in rows:
             if not writer.is_unverified(feed_id):
-                connection.execute("INSERT INTO noted_heads VALUES (?, ?, ?, ?, ?)", (feed_id, now, *head))
+                writer.database.execute("INSERT INTO noted_heads VALUES (?, ?, ?, ?, ?)", feed_id, now, *head)
         return now
 
 

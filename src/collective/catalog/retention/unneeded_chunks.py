@@ -98,11 +98,11 @@ def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterabl
     """Chunks that are about to be deleted, and others that something began to need. One that the next search still
     finds begins its wait anew."""
     now = running_seconds(writer)
-    with writer.database.change() as connection:
-        connection.executemany(
+    with writer.database.change():
+        writer.database.execute_many(
             "UPDATE unneeded_chunks SET deleted = 1, since = ? WHERE chunk_id = ?", [(now, id_) for id_ in chunk_ids]
         )
-        connection.executemany("DELETE FROM unneeded_chunks WHERE chunk_id = ?", [(id_,) for id_ in needed])
+        writer.database.execute_many("DELETE FROM unneeded_chunks WHERE chunk_id = ?", [(id_,) for id_ in needed])
 
 
 def postpone(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> None:
@@ -131,16 +131,16 @@ def note_done(writer: FeedWriter, found: Unneeded, is_kept: Callable[[bytes], bo
         return any(any(map(is_kept, ids)) if ids else newest_contents(writer) != found.newest for ids in lists)
 
     for start in range(0, len(found.done), VERSIONS_PER_SLICE):
-        with writer.database.change() as connection:
+        with writer.database.change():
             part = [
                 (store, version, names)
                 for store, version, names in found.done[start : start + VERSIONS_PER_SLICE]
                 if not may_be_used(store, version)
             ]
             pages = [(name,) for *_, names in part for name in names]
-            connection.executemany("DELETE FROM pages WHERE name = ?", pages)
+            writer.database.execute_many("DELETE FROM pages WHERE name = ?", pages)
             versions = [(store, version) for store, version, _ in part]
-            connection.executemany("DELETE FROM held WHERE feed_id = ? AND version_id = ?", versions)
+            writer.database.execute_many("DELETE FROM held WHERE feed_id = ? AND version_id = ?", versions)
         yield
 
 
@@ -159,6 +159,8 @@ def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> se
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:
     """Tickets were signed that hold for longer than unlisted chunks are kept: what comes by them stays as long."""
     now = running_seconds(writer)
-    with writer.database.change() as connection:
-        connection.execute("DELETE FROM long_uploads WHERE expires_ms <= ?", (int(now_wall * 1000),))
-        connection.executemany("INSERT INTO long_uploads VALUES (?, ?)", [(now, end) for end in ends_milliseconds])
+    with writer.database.change():
+        writer.database.execute("DELETE FROM long_uploads WHERE expires_ms <= ?", int(now_wall * 1000))
+        writer.database.execute_many(
+            "INSERT INTO long_uploads VALUES (?, ?)", [(now, end) for end in ends_milliseconds]
+        )

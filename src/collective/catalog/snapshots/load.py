@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import FeedState
-from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
-from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head
+from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head, stored_entries
 from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.wire import feed_pb2
 
@@ -42,9 +41,9 @@ def start_from(
 
 
 def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree: int, opened_seq: int) -> None:
-    connection = writer.database.connection()
+    database = writer.database
     feed = writer.reader.feed(store_id)
-    first = next(stored_blocks(connection, store_id, base_seq, encrypted=False), None)
+    first = next(stored_blocks(database.connection(), store_id, base_seq, encrypted=False), None)
     if first is None:
         raise NotFound("that snapshot is not here")
     head = read_head(first, store_id, encrypted=False)
@@ -52,19 +51,18 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
         raise Corrupt("a snapshot has another base than the entry that names it")
     if not can_start_from(writer, store_id, head.base):
         raise Conflict("the feed is past that snapshot already")
-    number = feed.id if feed else add_feed(connection, store_id, "store", owner, tree)
-    set_head(connection, number, FeedState.at_base(head))
-    connection.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", (base_seq, number))
-    load_public(writer.reader, connection, number, store_id, base_seq)
+    number = feed.id if feed else add_feed(database, store_id, "store", owner, tree)
+    set_head(database, number, FeedState.at_base(head))
+    database.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", base_seq, number)
+    load_public(writer.reader, number, store_id, base_seq)
     shadow_tree.show(writer.database, number, tree, opened_seq)
     on_chain = {epoch.id: epoch.last_seq for epoch in epochs_of(writer.reader, store_id)}
-    for (raw,) in connection.execute("SELECT entry FROM entries WHERE feed = ? ORDER BY seq", (number,)):
-        entry = parse_entry(raw)
+    for entry in stored_entries(database, number):
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
-            keep_abandoned(connection, entry)
-    connection.execute("DELETE FROM entries WHERE feed = ?", (number,))
-    note_stamp(connection, head.base_lamport)
-    note_change(connection)
+            keep_abandoned(database, entry)
+    database.execute("DELETE FROM entries WHERE feed = ?", number)
+    note_stamp(database, head.base_lamport)
+    note_change(database)
 
 
 def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
@@ -79,10 +77,10 @@ def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
     try:
         yield from shadow_tree.load_tree(writer.database, store_id, feed.dropped_seq, tree)
         yield
-        with writer.database.change() as connection:
+        with writer.database.change():
             if writer.reader.feed(store_id) is None:
                 return  # un-applied meanwhile
             shadow_tree.show(writer.database, feed.id, tree, feed.dropped_seq)
-            note_change(connection)
+            note_change(writer.database)
     finally:
         writer.database.unfinished_trees.discard(tree)

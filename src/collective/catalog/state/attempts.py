@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from google.protobuf.message import DecodeError
 
+from collective.catalog.database.connection import Database
 from collective.core.errors import CollectiveError, Conflict, Corrupt, NotFound, Refused
 
 # a constraint of the tables, a number that no column holds, bytes that are no message or text
@@ -28,13 +29,13 @@ _UNUSABLE = (
 )
 
 
-def attempt(connection: sqlite3.Connection, change: Callable[[], str]) -> str:
+def attempt(database: Database, change: Callable[[], str]) -> str:
     """Make a change, which answers "" or why it changed nothing; the reason when it was skipped. In a transaction."""
-    connection.execute("SAVEPOINT attempt")
+    database.execute("SAVEPOINT attempt")
     try:
         reason = change()
     except _UNUSABLE as error:
-        connection.execute("ROLLBACK TO attempt")
+        database.execute("ROLLBACK TO attempt")
         reason = error.message if isinstance(error, CollectiveError) else "it says what no home can store"
-    connection.execute("RELEASE attempt")
+    database.execute("RELEASE attempt")
     return reason

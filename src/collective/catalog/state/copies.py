@@ -6,20 +6,19 @@ by a head    everything placed on the member up to there, except what is named; 
 
 from __future__ import annotations
 
-import sqlite3
-
+from collective.catalog.database.connection import Database
 from collective.catalog.state.validation import check_holding
 from collective.wire import feed_pb2
 
 
-def apply_statement(connection: sqlite3.Connection, domain: str, change: feed_pb2.Holding, own: str = "") -> str:
+def apply_statement(database: Database, domain: str, change: feed_pb2.Holding, own: str = "") -> str:
     """Take up what a member says it holds of a store; answers as `attempt` wants it. Raises: Refused.
 
     `own` is this home's domain. Of its own DataStores a new copy counts once its bytes were shown (catalog/proofs).
     """
     check_holding(change)
     key = (change.feed_id, domain)
-    connection.executemany(
+    database.execute_many(
         "INSERT OR IGNORE INTO unproven_copies SELECT x.domain, p.feed_id, p.version_id, NULL FROM examined_members x"
         " JOIN placements p USING (domain) JOIN datastores d ON d.feed_id = p.feed_id AND d.owner = ?1"
         " WHERE x.domain = ?2 AND p.feed_id = ?3 AND p.version_id = ?4 AND NOT EXISTS (SELECT 1 FROM stated_copies s"
@@ -28,36 +27,37 @@ def apply_statement(connection: sqlite3.Connection, domain: str, change: feed_pb
     )
     # A copy that was sent and not shown yet is still in the list, where the sender has passed it. When it is lost, the
     # statement puts it at the end.
-    connection.executemany(
+    database.execute_many(
         "DELETE FROM missing_copies WHERE domain = ?2 AND feed_id = ?1 AND version_id = ?3 AND seq = (SELECT v.seq"
         " FROM versions v JOIN stated_copies s USING (feed_id, version_id) WHERE v.feed_id = ?1 AND v.version_id = ?3"
         " AND s.domain = ?2 AND s.held)",
         [(*key, version) for version in change.lost_versions if change.by_name],
     )
-    before = connection.execute("SELECT by_name FROM holdings WHERE feed_id = ? AND domain = ?", key).fetchone()
-    goes_on = change.by_name and before is not None and before[0]
-    if not goes_on:
-        connection.execute("DELETE FROM stated_copies WHERE feed_id = ? AND domain = ?", key)
+    was_by_name = database.value("SELECT by_name FROM holdings WHERE feed_id = ? AND domain = ?", *key)
+    if not (change.by_name and was_by_name):
+        database.execute("DELETE FROM stated_copies WHERE feed_id = ? AND domain = ?", *key)
     words = [(version, False) for version in (change.lost_versions if change.by_name else change.except_versions)]
     if change.by_name:
         words += [(version, True) for version in change.gained_versions]
-    connection.executemany(
+    database.execute_many(
         "INSERT OR REPLACE INTO stated_copies VALUES (?, ?, ?, ?)",  # so that the trigger for new rows sees each
         [(*key, version, held) for version, held in words],
     )
     reach = change.head.seq
-    cut = connection.execute(
+    cut = database.value(
         "SELECT min(e.first_seq) - 1 FROM epochs e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.number > ?",
-        (change.feed_id, change.head.epoch_number),
-    ).fetchone()
-    if cut[0] is not None:
-        reach = min(reach, cut[0])
+        change.feed_id,
+        change.head.epoch_number,
+    )
+    if cut is not None:
+        reach = min(reach, cut)
     followed = change.followed_seq or change.head.seq
-    connection.execute(
+    values = *key, reach, change.head.epoch_number, change.head.seq, change.by_name, followed
+    database.execute(
         "INSERT INTO holdings (feed_id, domain, seq, epoch_number, head_seq, by_name, followed_seq)"
         " VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET seq = excluded.seq,"
         " epoch_number = excluded.epoch_number, head_seq = excluded.head_seq, by_name = excluded.by_name,"
         " followed_seq = excluded.followed_seq",
-        (*key, reach, change.head.epoch_number, change.head.seq, change.by_name, followed),
+        *values,
     )
     return ""

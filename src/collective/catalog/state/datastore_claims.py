@@ -9,8 +9,7 @@ The rows outlive the definitions: entries that are rolled back and return find t
 
 from __future__ import annotations
 
-import sqlite3
-
+from collective.catalog.database.connection import Database
 from collective.catalog.entries.entry import store_feed_id
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.stores import forget_public, note_joined
@@ -22,61 +21,55 @@ OWN_SINCE = -(1 << 62)  # this home's own count up from here, all others from 0
 TAKEN = "another member used that DataStore's id first"
 
 
-def claim(connection: sqlite3.Connection, domain: str, definition: feed_pb2.DataStoreDefinition, own: str) -> str:
+def claim(database: Database, domain: str, definition: feed_pb2.DataStoreDefinition, own: str) -> str:
     """Note a definition of `domain`; "" or why its id is not that member's. `own` is this home's domain."""
-    proven = _is_proven(connection, domain, definition)
-    standing = connection.execute(
-        "SELECT owner, path, proven FROM datastore_claims WHERE feed_id = ?", (definition.feed_id,)
-    ).fetchone()
-    if standing is None and domain != own and _is_missed_here(connection, definition.feed_id):
+    proven = _is_proven(database, domain, definition)
+    standing = database.row("SELECT owner, path, proven FROM datastore_claims WHERE feed_id = ?", definition.feed_id)
+    if standing is None and domain != own and _is_missed_here(database, definition.feed_id):
         return TAKEN
     if standing is not None and standing[0] != domain:
         if standing[2] or not proven:
             return TAKEN
-        _forget(connection, definition.feed_id)
+        _forget(database, definition.feed_id)
     elif standing is not None and standing[1] == definition.path:
         return ""
     before_others = domain == own
-    (newest,) = connection.execute(
-        "SELECT max(since) FROM datastore_claims WHERE (since < 0) = ?", (before_others,)
-    ).fetchone()
+    newest = database.value("SELECT max(since) FROM datastore_claims WHERE (since < 0) = ?", before_others)
     since = (OWN_SINCE if before_others else 0) if newest is None else newest + 1
-    connection.execute(
-        "INSERT OR REPLACE INTO datastore_claims VALUES (?, ?, ?, ?, ?)",
-        (definition.feed_id, domain, definition.path, since, proven),
-    )
+    values = definition.feed_id, domain, definition.path, since, proven
+    database.execute("INSERT OR REPLACE INTO datastore_claims VALUES (?, ?, ?, ?, ?)", *values)
     return ""
 
 
-def forget_unusable(connection: sqlite3.Connection, own: str) -> None:
+def forget_unusable(database: Database, own: str) -> None:
     """Clear DataStores of others that an earlier version took unchecked and this one would skip; in a transaction."""
-    rows = connection.execute("SELECT feed_id, definition FROM datastores WHERE owner <> ?", (own,)).fetchall()
+    rows = database.rows("SELECT feed_id, definition FROM datastores WHERE owner <> ?", own)
     for feed_id, definition in rows:
         try:
             check_definition(feed_pb2.DataStoreDefinition.FromString(definition))
         except Refused:
-            _forget(connection, feed_id)
-            note_joined(connection)
+            _forget(database, feed_id)
+            note_joined(database)
 
 
-def _is_proven(connection: sqlite3.Connection, domain: str, definition: feed_pb2.DataStoreDefinition) -> bool:
+def _is_proven(database: Database, domain: str, definition: feed_pb2.DataStoreDefinition) -> bool:
     """Whether the id is made of the member feed of the one who defines it."""
-    row = connection.execute("SELECT feed_id FROM members WHERE domain = ?", (domain,)).fetchone()
-    return bool(row and definition.id_salt) and store_feed_id(row[0], definition.id_salt) == definition.feed_id
+    member = database.value("SELECT feed_id FROM members WHERE domain = ?", domain)
+    return bool(member and definition.id_salt) and store_feed_id(member, definition.id_salt) == definition.feed_id
 
 
-def _is_missed_here(connection: sqlite3.Connection, feed_id: bytes) -> bool:
+def _is_missed_here(database: Database, feed_id: bytes) -> bool:
     """Whether this home wrote the feed, by the heads it kept, and waits to have its entries back."""
-    return connection.execute("SELECT 1 FROM doubts WHERE feed_id = ?", (feed_id,)).fetchone() is not None
+    return database.has("SELECT 1 FROM doubts WHERE feed_id = ?", feed_id)
 
 
-def _forget(connection: sqlite3.Connection, feed_id: bytes) -> None:
+def _forget(database: Database, feed_id: bytes) -> None:
     """Clear what a member defined and wrote under an id that is not its own, or no DataStore's."""
     for table in ("datastores", "wraps", "snapshot_blocks", "forks"):
-        connection.execute(f"DELETE FROM {table} WHERE feed_id = ?", (feed_id,))
-    feed = connection.execute("SELECT id, tree FROM feeds WHERE feed_id = ?", (feed_id,)).fetchone()
+        database.execute(f"DELETE FROM {table} WHERE feed_id = ?", feed_id)
+    feed = database.row("SELECT id, tree FROM feeds WHERE feed_id = ?", feed_id)
     if feed is not None:
-        shadow_tree.forget(connection, feed[1])
-        forget_public(connection, feed[0], feed_id)
-        connection.execute("DELETE FROM entries WHERE feed = ?", (feed[0],))
-        connection.execute("DELETE FROM feeds WHERE id = ?", (feed[0],))
+        shadow_tree.forget(database, feed[1])
+        forget_public(database, feed[0], feed_id)
+        database.execute("DELETE FROM entries WHERE feed = ?", feed[0])
+        database.execute("DELETE FROM feeds WHERE id = ?", feed[0])

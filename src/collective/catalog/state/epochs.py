@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import sqlite3
 from dataclasses import dataclass
 
+from collective.catalog.database.connection import Database
 from collective.catalog.entries.entry import ParsedEntry
 from collective.catalog.queries.reader import Reader
 from collective.wire import feed_pb2
@@ -20,10 +20,10 @@ class Epoch:
     last_seq: int
 
 
-def note_entry(connection: sqlite3.Connection, feed: int, header: feed_pb2.Header) -> None:
+def note_entry(database: Database, feed: int, header: feed_pb2.Header) -> None:
     """An entry came to the chain: its epoch stands there from its first entry on."""
-    connection.execute(
-        "INSERT OR IGNORE INTO epochs VALUES (?, ?, ?, ?)", (feed, header.epoch_number, header.epoch_id, header.seq)
+    database.execute(
+        "INSERT OR IGNORE INTO epochs VALUES (?, ?, ?, ?)", feed, header.epoch_number, header.epoch_id, header.seq
     )
 
 
@@ -108,16 +108,12 @@ def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None
     return epochs[-1].last_seq if epochs else 0
 
 
-def keep_abandoned(connection: sqlite3.Connection, entry: ParsedEntry) -> None:
+def keep_abandoned(database: Database, entry: ParsedEntry) -> None:
     """Keep an entry that is not on the chain. Later ones are looked at again after a new one: the removal of a file may
     have been returned before the file."""
     header = entry.header
-    cursor = connection.execute(
-        "INSERT OR IGNORE INTO abandoned VALUES (?, ?, ?, ?, ?, ?, 0, 0)",
-        (header.feed_id, header.epoch_number, header.epoch_id, header.seq, entry.hash, entry.raw),
-    )
-    if cursor.rowcount == 1:
-        connection.execute(
-            "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed",
-            (header.feed_id, header.epoch_number, header.seq),
-        )
+    values = header.feed_id, header.epoch_number, header.epoch_id, header.seq, entry.hash, entry.raw
+    is_new = database.execute("INSERT OR IGNORE INTO abandoned VALUES (?, ?, ?, ?, ?, ?, 0, 0)", *values)
+    if is_new:
+        statement = "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed"
+        database.execute(statement, header.feed_id, header.epoch_number, header.seq)

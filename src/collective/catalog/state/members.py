@@ -3,13 +3,13 @@ statements, invites, key backups."""
 
 from __future__ import annotations
 
-import sqlite3
 from copy import deepcopy
 from functools import lru_cache
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from collective.catalog.database.connection import Database
 from collective.catalog.entries.entry import member_feed_id
 from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import claim
@@ -29,28 +29,21 @@ from collective.wire import feed_pb2
 
 RIGHTS_SEQ = "rights_seq"  # in `meta`: of this home's latest grant or revocation
 NOTICE_STAMP = "recovery_notice {} {}"  # in `meta`, by writer and member: the Lamport stamp of its entry
-_SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 
 
 def apply_root_operation(
-    connection: sqlite3.Connection,
-    operation: feed_pb2.RootOperation,
-    seq: int,
-    federation_domain: str,
-    root: x509.Certificate,
+    database: Database, operation: feed_pb2.RootOperation, seq: int, federation_domain: str, root: x509.Certificate
 ) -> str:
     """Apply one operation of the root feed; answers as `attempt` wants it. Raises: Refused, Conflict, Corrupt."""
     match operation.WhichOneof("change"):
         case "admit_member":
-            _admit(connection, operation.admit_member, seq, federation_domain, root)
+            _admit(database, operation.admit_member, seq, federation_domain, root)
         case "remove_member":
-            connection.execute(
-                "UPDATE members SET removed = 1 WHERE domain = ?", (operation.remove_member.member_domain,)
-            )
+            database.execute("UPDATE members SET removed = 1 WHERE domain = ?", operation.remove_member.member_domain)
         case "redemption":
             used = operation.redemption
             row = (used.inviter, used.invite_id, used.member_domain, seq)
-            connection.execute("INSERT OR IGNORE INTO redemptions VALUES (?, ?, ?, ?)", row)
+            database.execute("INSERT OR IGNORE INTO redemptions VALUES (?, ?, ?, ?)", *row)
         case "successor_root" | "deputy":
             return ""  # read from the feed itself (queries/root_feed)
         case _:
@@ -59,11 +52,7 @@ def apply_root_operation(
 
 
 def _admit(
-    connection: sqlite3.Connection,
-    change: feed_pb2.AdmitMember,
-    seq: int,
-    federation_domain: str,
-    root: x509.Certificate,
+    database: Database, change: feed_pb2.AdmitMember, seq: int, federation_domain: str, root: x509.Certificate
 ) -> None:
     domain = validate_domain(change.member_domain)
     try:
@@ -71,23 +60,18 @@ def _admit(
         authority.verify_directly_issued_by(root)
     except Exception as error:
         raise Corrupt(f"the CA of {domain} is not a certificate that the root signed") from error
-    row = connection.execute("SELECT generation, removed FROM members WHERE domain = ?", (domain,)).fetchone()
+    row = database.row("SELECT generation, removed FROM members WHERE domain = ?", domain)
     if row is None:
-        others = [other for (other,) in connection.execute("SELECT domain FROM members")]
-        check_member_domain(domain, federation_domain, others)
+        check_member_domain(domain, federation_domain, database.column("SELECT domain FROM members"))
         if change.member_feed_id != member_feed_id(change.ca_certificate):
             raise Corrupt(f"the member feed of {domain} is not named after its first CA")
-        connection.execute(
-            "INSERT INTO members VALUES (?, ?, ?, ?, ?, 0)",
-            (domain, seq, change.generation, change.ca_certificate, change.member_feed_id),
-        )
+        values = domain, seq, change.generation, change.ca_certificate, change.member_feed_id
+        database.execute("INSERT INTO members VALUES (?, ?, ?, ?, ?, 0)", *values)
     elif row[1]:
         raise Refused(f"{domain} was removed")
     elif change.generation >= row[0]:
-        connection.execute(
-            "UPDATE members SET generation = ?, ca = ? WHERE domain = ?",
-            (change.generation, change.ca_certificate, domain),
-        )
+        statement = "UPDATE members SET generation = ?, ca = ? WHERE domain = ?"
+        database.execute(statement, change.generation, change.ca_certificate, domain)
 
 
 SIGNING_KEYS_KEPT = 256  # many times the members of a federation, each with a new certificate now and then
@@ -131,11 +115,7 @@ def _check_signing_certificate(certificate_der: bytes, domain: str) -> None:
 
 
 def apply_member_operation(
-    connection: sqlite3.Connection,
-    domain: str,
-    operation: feed_pb2.MemberOperation,
-    header: feed_pb2.Header,
-    own: str = "",
+    database: Database, domain: str, operation: feed_pb2.MemberOperation, header: feed_pb2.Header, own: str = ""
 ) -> str:
     """Apply one operation of a member's feed; "" or the reason why it was skipped. Only its own things change.
 
@@ -143,116 +123,109 @@ def apply_member_operation(
     """
     seq, kind = header.seq, operation.WhichOneof("change")
     if domain == own and kind in ("grant", "grant_withdrawal", "revocation"):
-        connection.execute(_SET_META, (RIGHTS_SEQ, seq))
+        database.set_meta(RIGHTS_SEQ, seq)
     match kind:
         case "signing_key":
             _check_signing_certificate(operation.signing_key.certificate, domain)
-            connection.execute(
-                "INSERT OR REPLACE INTO signing_keys VALUES (?, ?, ?)",
-                (domain, operation.signing_key.certificate, seq),
+            database.execute(
+                "INSERT OR REPLACE INTO signing_keys VALUES (?, ?, ?)", domain, operation.signing_key.certificate, seq
             )
         case "card":
-            connection.execute(
-                "INSERT OR REPLACE INTO cards VALUES (?, ?)", (domain, operation.card.SerializeToString())
-            )
+            database.execute("INSERT OR REPLACE INTO cards VALUES (?, ?)", domain, operation.card.SerializeToString())
         case "datastore":
-            return _define(connection, domain, operation.datastore, header.lamport, own)
+            return _define(database, domain, operation.datastore, header.lamport, own)
         case "grant":
-            return _grant(connection, domain, operation.grant, seq)
+            return _grant(database, domain, operation.grant, seq)
         case "grant_withdrawal":
-            connection.execute(
-                "DELETE FROM grants WHERE id = ? AND owner = ?", (operation.grant_withdrawal.grant_id, domain)
+            database.execute(
+                "DELETE FROM grants WHERE id = ? AND owner = ?", operation.grant_withdrawal.grant_id, domain
             )
         case "key_wrap":
-            return _wrap(connection, domain, operation.key_wrap)
+            return _wrap(database, domain, operation.key_wrap)
         case "holding":
-            return apply_statement(connection, domain, operation.holding, own)
+            return apply_statement(database, domain, operation.holding, own)
         case "invite":
-            _invite(connection, domain, operation.invite, seq)
+            _invite(database, domain, operation.invite, seq)
         case "revocation":
-            connection.execute(
-                "INSERT OR IGNORE INTO revocations VALUES (?, ?)", (domain, operation.revocation.public_key_hash)
+            database.execute(
+                "INSERT OR IGNORE INTO revocations VALUES (?, ?)", domain, operation.revocation.public_key_hash
             )
         case "account":
             return ""  # kept in the feed; their behaviour comes later
         case "key_backup":
             check_key_backup(operation.key_backup)
-            connection.execute(
+            values = domain, seq, operation.key_backup.SerializeToString()
+            database.execute(
                 "INSERT INTO key_backups VALUES (?, ?, ?)"
                 " ON CONFLICT DO UPDATE SET seq = excluded.seq, backup = excluded.backup WHERE excluded.seq > seq",
-                (domain, seq, operation.key_backup.SerializeToString()),
+                *values,
             )
         case "recovery_notice":  # of one home about one member the latest counts
             notice = operation.recovery_notice
             row = (domain, validate_domain(notice.member_domain), notice.SerializeToString())
-            connection.execute("INSERT OR REPLACE INTO recovery_notices VALUES (?, ?, ?)", row)
-            connection.execute(_SET_META, (NOTICE_STAMP.format(domain, notice.member_domain), header.lamport))
+            database.execute("INSERT OR REPLACE INTO recovery_notices VALUES (?, ?, ?)", *row)
+            database.set_meta(NOTICE_STAMP.format(domain, notice.member_domain), header.lamport)
         case _:
             return LATER_VERSION
     return ""
 
 
-def _define(
-    connection: sqlite3.Connection, domain: str, change: feed_pb2.DataStoreDefinition, lamport: int, own: str
-) -> str:
+def _define(database: Database, domain: str, change: feed_pb2.DataStoreDefinition, lamport: int, own: str) -> str:
     check_definition(change)
-    taken = claim(connection, domain, change, own)
+    taken = claim(database, domain, change, own)
     if taken:
         return taken
-    before = connection.execute("SELECT definition FROM datastores WHERE feed_id = ?", (change.feed_id,)).fetchone()
+    before = database.row("SELECT definition FROM datastores WHERE feed_id = ?", change.feed_id)
     if before is not None and feed_pb2.DataStoreDefinition.FromString(before[0]).key_name != change.key_name:
         # a new key is made when a member lost READ: tickets of before are void, here as at the owner's
-        connection.execute(
+        database.execute(
             "INSERT INTO meta VALUES ('policy_epoch', 2) ON CONFLICT (key) DO UPDATE SET value = value + 1"
         )
-    connection.execute(
+    values = change.feed_id, domain, change.path, lamport, change.SerializeToString()
+    database.execute(
         "INSERT INTO datastores VALUES (?, ?, ?, ?, ?)"
         " ON CONFLICT (feed_id) DO UPDATE SET path = excluded.path, definition = excluded.definition",
-        (change.feed_id, domain, change.path, lamport, change.SerializeToString()),
+        *values,
     )
     return ""
 
 
-def _grant(connection: sqlite3.Connection, domain: str, change: feed_pb2.Grant, seq: int) -> str:
+def _grant(database: Database, domain: str, change: feed_pb2.Grant, seq: int) -> str:
     check_grant(change)
     stored = deepcopy(change)
     stored.rights[:] = [right for right in change.rights if right in RIGHTS]
     if not stored.rights:
         return "a grant of rights of a later version"
-    connection.execute(
-        "INSERT OR REPLACE INTO grants VALUES (?, ?, ?, ?)", (change.id, domain, seq, stored.SerializeToString())
+    database.execute(
+        "INSERT OR REPLACE INTO grants VALUES (?, ?, ?, ?)", change.id, domain, seq, stored.SerializeToString()
     )
     if change.invite_id:  # so that what is withdrawn later is not given to the guest again
         given = (domain, change.invite_id, change.subject)
-        connection.execute("INSERT OR IGNORE INTO invite_grants VALUES (?, ?, ?)", given)
+        database.execute("INSERT OR IGNORE INTO invite_grants VALUES (?, ?, ?)", *given)
     return ""
 
 
-def _invite(connection: sqlite3.Connection, domain: str, change: feed_pb2.Invite, seq: int) -> None:
+def _invite(database: Database, domain: str, change: feed_pb2.Invite, seq: int) -> None:
     if change.withdrawn:
-        connection.execute("UPDATE invites SET withdrawn = 1 WHERE owner = ? AND id = ?", (domain, change.id))
+        database.execute("UPDATE invites SET withdrawn = 1 WHERE owner = ? AND id = ?", domain, change.id)
         return
     check_invite(change)
-    connection.execute(
-        "INSERT OR IGNORE INTO invites VALUES (?, ?, ?, ?, 0)", (domain, change.id, seq, change.SerializeToString())
+    database.execute(
+        "INSERT OR IGNORE INTO invites VALUES (?, ?, ?, ?, 0)", domain, change.id, seq, change.SerializeToString()
     )
 
 
-def _wrap(connection: sqlite3.Connection, domain: str, change: feed_pb2.KeyWrap) -> str:
+def _wrap(database: Database, domain: str, change: feed_pb2.KeyWrap) -> str:
     check_key_wrap(change)
-    row = connection.execute("SELECT owner FROM datastores WHERE feed_id = ?", (change.feed_id,)).fetchone()
-    if row is None or row[0] != domain:
+    if database.value("SELECT owner FROM datastores WHERE feed_id = ?", change.feed_id) != domain:
         return "a key for a DataStore that is not the writer's"
-    connection.execute(
-        "INSERT OR REPLACE INTO wraps VALUES (?, ?, ?, ?, ?)",
-        (change.feed_id, change.key_name, change.recipient, change.recipient_key, change.wrapped),
-    )
+    values = change.feed_id, change.key_name, change.recipient, change.recipient_key, change.wrapped
+    database.execute("INSERT OR REPLACE INTO wraps VALUES (?, ?, ?, ?, ?)", *values)
     return ""
 
 
-def cut_statements(connection: sqlite3.Connection, feed_id: bytes, epoch_number: int, base_seq: int) -> None:
+def cut_statements(database: Database, feed_id: bytes, epoch_number: int, base_seq: int) -> None:
     """An epoch opened: statements made in earlier ones reach no further than its base, whichever came first."""
-    connection.execute(
-        "UPDATE holdings SET seq = min(seq, ?) WHERE feed_id = ? AND epoch_number < ?",
-        (base_seq, feed_id, epoch_number),
+    database.execute(
+        "UPDATE holdings SET seq = min(seq, ?) WHERE feed_id = ? AND epoch_number < ?", base_seq, feed_id, epoch_number
     )

@@ -10,7 +10,6 @@ slices. An interrupted build is deleted; nothing of it counted. A store's tree c
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -39,12 +38,12 @@ class Made:
 
 def begin(database: Database) -> int:
     """The number of a new tree; it stays loose until it is shown."""
-    with database.change() as connection:
-        (highest,) = connection.execute(
+    with database.change():
+        highest = database.value(
             "SELECT max((SELECT coalesce(max(tree), 0) FROM feeds), (SELECT coalesce(max(number), 0) FROM loose_trees))"
-        ).fetchone()
+        )
         number = max(FIRST_NUMBER, int(highest) + 1)
-        connection.execute("INSERT INTO loose_trees VALUES (?)", (number,))
+        database.execute("INSERT INTO loose_trees VALUES (?)", number)
     database.unfinished_trees.add(number)
     return number
 
@@ -57,14 +56,14 @@ def load_tree(database: Database, store_id: bytes, base_seq: int, tree: int) -> 
     )
     number = 0
     while True:
-        with database.change() as connection:
+        with database.change():
             blocks = database.column(query, store_id, base_seq, number, BLOCKS_PER_SLICE)
             if not number:
                 if not blocks:
                     raise NotFound("the tree of that snapshot is not here")
                 if read_head(blocks[0], store_id, encrypted=True).base.seq != base_seq:
                     raise Corrupt("an encrypted snapshot has another base than the public one")
-            load_blocks(connection, {"store": tree, "tree": tree}, TREE_TABLES, blocks[0 if number else 1 :])
+            load_blocks(database, {"store": tree, "tree": tree}, TREE_TABLES, blocks[0 if number else 1 :])
         number += len(blocks)
         if len(blocks) < BLOCKS_PER_SLICE:
             break
@@ -106,45 +105,46 @@ def open_stored(database: Database, feed: Feed, tree: int, after_seq: int, last_
 
 def show(database: Database, feed: int, tree: int, opened_seq: int) -> None:
     """Let a feed show this tree of its entries up to `opened_seq`; the one it showed is loose. Inside a change."""
-    connection = database.connection()
-    (earlier,) = connection.execute("SELECT tree FROM feeds WHERE id = ?", (feed,)).fetchone()
-    connection.execute("UPDATE feeds SET tree = ?, opened_seq = ? WHERE id = ?", (tree, opened_seq, feed))
-    connection.execute("DELETE FROM loose_trees WHERE number = ?", (tree,))
+    earlier = database.value("SELECT tree FROM feeds WHERE id = ?", feed)
+    database.execute("UPDATE feeds SET tree = ?, opened_seq = ? WHERE id = ?", tree, opened_seq, feed)
+    database.execute("DELETE FROM loose_trees WHERE number = ?", tree)
     if earlier != tree:
-        connection.execute("INSERT INTO loose_trees VALUES (?)", (earlier,))
+        database.execute("INSERT INTO loose_trees VALUES (?)", earlier)
         database.move_marks(earlier, tree)
     # queued changes that a snapshot has absorbed: their entries never come
-    if connection.execute(
+    if database.execute(
         "DELETE FROM staged WHERE feed_id = (SELECT feed_id FROM feeds WHERE id = ?) AND EXISTS"
         " (SELECT 1 FROM absorbed a WHERE (a.writer, a.random, a.tree) = (staged.writer, staged.random, ?))",
-        (feed, tree),
-    ).rowcount:
-        connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'staged'")
+        feed,
+        tree,
+    ):
+        database.increment("staged")
     database.unfinished_trees.discard(tree)
-    applying.note_joined(connection)
+    applying.note_joined(database)
 
 
-def forget(connection: sqlite3.Connection, tree: int) -> None:
+def forget(database: Database, tree: int) -> None:
     """Clear a tree of which nothing stays, at once. Inside a change."""
     for table in TREE_TABLES:
-        connection.execute(f"DELETE FROM {table.table} WHERE {table.whose} = ?", (tree,))
+        database.execute(f"DELETE FROM {table.table} WHERE {table.whose} = ?", tree)
 
 
 def sweep(database: Database) -> bool:
     """Remove a slice of the trees that nothing shows; whether there may be more."""
-    with database.change() as connection:
-        for (tree,) in connection.execute("SELECT number FROM loose_trees").fetchall():
+    with database.change():
+        for tree in database.column("SELECT number FROM loose_trees"):
             if tree in database.unfinished_trees:
                 continue
             for table in TREE_TABLES:
                 key = ", ".join([table.whose, *table.primary])
-                count = connection.execute(
+                count = database.execute(
                     f"DELETE FROM {table.table} WHERE ({key}) IN"
                     f" (SELECT {key} FROM {table.table} WHERE {table.whose} = ? LIMIT ?)",
-                    (tree, SWEPT_PER_SLICE),
-                ).rowcount
+                    tree,
+                    SWEPT_PER_SLICE,
+                )
                 if count:
                     return True
-            connection.execute("DELETE FROM loose_trees WHERE number = ?", (tree,))
+            database.execute("DELETE FROM loose_trees WHERE number = ?", tree)
             return True
     return False

@@ -151,7 +151,7 @@ def read_head(raw: bytes, feed_id: bytes, *, encrypted: bool) -> feed_pb2.Snapsh
     return head
 
 
-def load_blocks(connection: sqlite3.Connection, keys: Keys, tables: Sequence[Table], blocks: Iterable[bytes]) -> None:
+def load_blocks(database: Database, keys: Keys, tables: Sequence[Table], blocks: Iterable[bytes]) -> None:
     """Insert the rows of some blocks, none the first of its part, into tables that hold nothing under these keys.
 
     Inside a transaction. Raises: Corrupt.
@@ -166,7 +166,7 @@ def load_blocks(connection: sqlite3.Connection, keys: Keys, tables: Sequence[Tab
         marks = ", ".join("?" * (len(table.columns) + 1))
         try:
             rows = _rows(table, block, keys[table.whose])
-            connection.executemany(f"INSERT INTO {table.table} ({names}) VALUES ({marks})", rows)
+            database.execute_many(f"INSERT INTO {table.table} ({names}) VALUES ({marks})", rows)
         except (sqlite3.IntegrityError, UnicodeDecodeError, OverflowError) as error:
             raise Corrupt(f"a snapshot's {table.name} are not what entries can make: {error}") from error
 
@@ -298,17 +298,18 @@ def blocks_here(database: Database, store_id: bytes, base_seq: int, *, encrypted
         yield from stored_blocks(reading, store_id, base_seq, encrypted=encrypted)
 
 
-def load_public(reader: Reader, connection: sqlite3.Connection, number: int, store_id: bytes, base_seq: int) -> None:
+def load_public(reader: Reader, number: int, store_id: bytes, base_seq: int) -> None:
     """What the public parts up to the base made, in place of what is there; inside a change."""
-    applying.forget_public(connection, number, store_id)
-    blocks = stored_blocks(connection, store_id, base_seq, encrypted=False)
+    database = reader.database
+    applying.forget_public(database, number, store_id)
+    blocks = stored_blocks(database.connection(), store_id, base_seq, encrypted=False)
     next(blocks, None)
-    load_blocks(connection, {"feed": number, "feed_id": store_id}, PUBLIC_TABLES, blocks)
+    load_blocks(database, {"feed": number, "feed_id": store_id}, PUBLIC_TABLES, blocks)
     # an entry that brings a version writes its placements, and must not find any
-    connection.execute(
+    database.execute(
         "DELETE FROM placements WHERE feed_id = ?1"
         " AND version_id NOT IN (SELECT version_id FROM versions WHERE feed_id = ?1)",
-        (store_id,),
+        store_id,
     )
     for epoch in epochs_of(reader, store_id)[1:]:
-        cut_statements(connection, store_id, epoch.number, epoch.first_seq - 1)
+        cut_statements(database, store_id, epoch.number, epoch.first_seq - 1)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import FeedState
-from collective.catalog.entries.entry import ParsedEntry, decrypt_part, epoch_start_of
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, epoch_start_of, parse_entry
 from collective.catalog.permissions import path_covers
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.validation import check_layout
@@ -25,69 +24,77 @@ NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 
 _ABSORB = "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)"
 
 
-def add_feed(connection: sqlite3.Connection, feed_id: bytes, kind: str, owner: str, tree: int | None = None) -> int:
+def add_feed(database: Database, feed_id: bytes, kind: str, owner: str, tree: int | None = None) -> int:
     """Make the row of a feed, to be given its head in the same transaction; its number. That is its tree's too, unless
     one was built for it."""
-    cursor = connection.execute(
+    number = database.value(
         "INSERT INTO feeds (feed_id, kind, owner, epoch_number, epoch_id, seq, hash, lamport, opened_seq)"
-        " VALUES (?, ?, ?, 1, x'', 0, x'', 0, 0)",
-        (feed_id, kind, owner),
+        " VALUES (?, ?, ?, 1, x'', 0, x'', 0, 0) RETURNING id",
+        feed_id,
+        kind,
+        owner,
     )
-    connection.execute("UPDATE feeds SET tree = coalesce(?, id) WHERE id = ?", (tree, cursor.lastrowid))
-    return cursor.lastrowid or 0
+    database.execute("UPDATE feeds SET tree = coalesce(?, id) WHERE id = ?", tree, number)
+    return number
 
 
-def set_head(connection: sqlite3.Connection, feed: int, head: FeedState) -> None:
+def stored_entries(database: Database, feed: int, after_seq: int = 0) -> Iterator[ParsedEntry]:
+    """The entries of a feed in order, read one at a time. Inside a change."""
+    query = "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq"
+    return (parse_entry(raw) for (raw,) in database.connection().execute(query, (feed, after_seq)))
+
+
+def set_head(database: Database, feed: int, head: FeedState) -> None:
     """Move a feed's head. Only store feeds have encrypted parts: all others are opened up to their heads."""
-    connection.execute(
+    database.execute(
         "UPDATE feeds SET epoch_number = ?1, epoch_id = ?2, seq = ?3, hash = ?4, lamport = ?5,"
         " opened_seq = CASE kind WHEN 'store' THEN opened_seq ELSE ?3 END WHERE id = ?6",
-        (head.epoch_number, head.epoch_id, head.seq, head.hash, head.lamport, feed),
+        *head,
+        feed,
     )
 
 
-def absorb(connection: sqlite3.Connection, operation_id: feed_pb2.OperationId, tree: int, seq: int) -> bool:
+def absorb(database: Database, operation_id: feed_pb2.OperationId, tree: int, seq: int) -> bool:
     """Note an operation's id; False when it was applied to this tree before and must not apply again."""
     if not operation_id.random:
         return True
-    return connection.execute(_ABSORB, (operation_id.writer, operation_id.random, tree, seq)).rowcount == 1
+    return database.execute(_ABSORB, operation_id.writer, operation_id.random, tree, seq) == 1
 
 
-def record_refusal(connection: sqlite3.Connection, tree: int, seq: int, number: int, reason: str) -> None:
+def record_refusal(database: Database, tree: int, seq: int, number: int, reason: str) -> None:
     """Keep why an operation of a signed entry was skipped."""
-    connection.execute("INSERT OR REPLACE INTO refused VALUES (?, ?, ?, ?)", (tree, seq, number, reason))
+    database.execute("INSERT OR REPLACE INTO refused VALUES (?, ?, ?, ?)", tree, seq, number, reason)
 
 
-def apply_store_public(connection: sqlite3.Connection, store_id: bytes, public: feed_pb2.StorePublic, seq: int) -> None:
+def apply_store_public(database: Database, store_id: bytes, public: feed_pb2.StorePublic, seq: int) -> None:
     """Layouts, placements and releases; what hosts see. A layout that no version can have is passed over."""
     layouts = [layout for layout in public.layouts if _is_usable(layout)]
     rows = [
         (store_id, one.version_id, seq, one.size_bytes, one.SerializeToString(), one.members[0] if one.members else "")
         for one in layouts
     ]
-    added = connection.executemany("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", rows).rowcount
-    _place(connection, store_id, {one.version_id: one.members for one in layouts}, replace=added < len(layouts))
+    added = database.execute_many("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", rows)
+    _place(database, store_id, {one.version_id: one.members for one in layouts}, replace=added < len(layouts))
     for placement in public.placements:
-        if connection.execute(
-            "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", (store_id, placement.version_id)
-        ).fetchone():
-            _place(connection, store_id, {placement.version_id: placement.members}, replace=True)
+        if database.has("SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store_id, placement.version_id):
+            _place(database, store_id, {placement.version_id: placement.members}, replace=True)
     for release in public.releases:
-        connection.execute(
-            "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?", (store_id, release.version_id)
+        database.execute(
+            "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?", store_id, release.version_id
         )
     for pointer in public.snapshots:
         if 0 < pointer.base.seq < seq:
-            connection.execute(
-                "INSERT OR REPLACE INTO snapshots SELECT id, ?, ?, ?, ? FROM feeds WHERE feed_id = ?",
-                (pointer.base.seq, seq, pointer.public_version, pointer.sealed_version, store_id),
+            values = pointer.base.seq, seq, pointer.public_version, pointer.sealed_version, store_id
+            database.execute(
+                "INSERT OR REPLACE INTO snapshots SELECT id, ?, ?, ?, ? FROM feeds WHERE feed_id = ?", *values
             )
-            connection.execute(
-                "DELETE FROM snapshots WHERE feed = (SELECT id FROM feeds WHERE feed_id = :f) AND base_seq NOT IN"
-                " (SELECT s.base_seq FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = :f"
-                " AND NOT EXISTS (SELECT 1 FROM versions WHERE feed_id = :f AND version_id = s.public_version"
-                " AND released) ORDER BY s.base_seq DESC LIMIT :kept)",
-                {"f": store_id, "kept": SNAPSHOTS_KEPT},
+            database.execute(
+                "DELETE FROM snapshots WHERE feed = (SELECT id FROM feeds WHERE feed_id = ?1) AND base_seq NOT IN"
+                " (SELECT s.base_seq FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1"
+                " AND NOT EXISTS (SELECT 1 FROM versions WHERE feed_id = ?1 AND version_id = s.public_version"
+                " AND released) ORDER BY s.base_seq DESC LIMIT ?2)",
+                store_id,
+                SNAPSHOTS_KEPT,
             )
 
 
@@ -99,14 +106,12 @@ def _is_usable(layout: feed_pb2.Layout) -> bool:
     return True
 
 
-def _place(
-    connection: sqlite3.Connection, store_id: bytes, members: Mapping[bytes, Iterable[str]], *, replace: bool
-) -> None:
+def _place(database: Database, store_id: bytes, members: Mapping[bytes, Iterable[str]], *, replace: bool) -> None:
     """Note, by version, who is to hold it. `replace`: some of them were placed before."""
     for version_id in members if replace else ():
-        connection.execute("DELETE FROM placements WHERE feed_id = ? AND version_id = ?", (store_id, version_id))
+        database.execute("DELETE FROM placements WHERE feed_id = ? AND version_id = ?", store_id, version_id)
     rows = [(store_id, id_, one, rank) for id_ in members for rank, one in enumerate(dict.fromkeys(members[id_]))]
-    connection.executemany("INSERT INTO placements VALUES (?, ?, ?, ?)", rows)
+    database.execute_many("INSERT INTO placements VALUES (?, ?, ?, ?)", rows)
 
 
 def _time_ns(entry: ParsedEntry) -> int:
@@ -119,95 +124,82 @@ def _apply_encrypted(
 ) -> str:
     """Tree operations in order, each once; what readers see. Answers as `attempt` wants it."""
     encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
-    connection, operations, seq = database.connection(), list(encrypted.operations), entry.header.seq
+    operations, seq = list(encrypted.operations), entry.header.seq
     # Rows have the entry's seq, which a lease may have taken meanwhile, and its time where an operation has none.
     if tables is not None and tables.seq == seq and all(operation.time_nanoseconds for operation in operations):
-        connection.executemany(_ABSORB, [(one.id.writer, one.id.random, tree, seq) for one in operations])
+        database.execute_many(_ABSORB, [(one.id.writer, one.id.random, tree, seq) for one in operations])
     else:
         tables = InodeTables(database, tree, seq, _time_ns(entry))
         for index, operation in enumerate(operations):
-            reason = tables.apply(operation, index) if absorb(connection, operation.id, tree, seq) else APPLIED_BEFORE
+            reason = tables.apply(operation, index) if absorb(database, operation.id, tree, seq) else APPLIED_BEFORE
             if reason:
-                record_refusal(connection, tree, seq, index, reason)
+                record_refusal(database, tree, seq, index, reason)
     tables.write()
     next_number = encrypted.next_number
     for lease in encrypted.leases:
         if 0 < lease.first < MAX_NUMBER and 0 < lease.count <= MAX_NUMBER - lease.first:
-            connection.execute(
-                "INSERT OR IGNORE INTO number_leases VALUES (?, ?, ?, ?)",
-                (tree, lease.first, lease.count, lease.member_domain),
-            )
+            values = tree, lease.first, lease.count, lease.member_domain
+            database.execute("INSERT OR IGNORE INTO number_leases VALUES (?, ?, ?, ?)", *values)
             next_number = max(next_number, lease.first + lease.count)
     statement = "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?"
-    connection.execute(statement, (min(next_number, MAX_NUMBER), tree))
-    _drop_queued(connection, entry.header.feed_id, operations)
-    _note_moved_folders(connection, entry.header.feed_id, tables.changed_names)
+    database.execute(statement, min(next_number, MAX_NUMBER), tree)
+    _drop_queued(database, entry.header.feed_id, operations)
+    _note_moved_folders(database, entry.header.feed_id, tables.changed_names)
     return ""
 
 
-def _drop_queued(connection: sqlite3.Connection, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
+def _drop_queued(database: Database, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
     """What came back in an entry is not queued any more."""
-    if connection.execute("SELECT 1 FROM staged LIMIT 1").fetchone() is None:
+    if not database.has("SELECT 1 FROM staged LIMIT 1"):
         return
     ids = [(one.id.writer, one.id.random, store_id) for one in operations]
-    if connection.executemany("DELETE FROM staged WHERE writer = ? AND random = ? AND feed_id = ?", ids).rowcount > 0:
-        connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'staged'")
+    if database.execute_many("DELETE FROM staged WHERE writer = ? AND random = ? AND feed_id = ?", ids) > 0:
+        database.increment("staged")
 
 
-def _note_moved_folders(connection: sqlite3.Connection, store_id: bytes, names: set[bytes]) -> None:
+def _note_moved_folders(database: Database, store_id: bytes, names: set[bytes]) -> None:
     """Let the joined tree be laid out anew when one of these names may be on the way to a DataStore inside this one,
     also with its owner's suffix. Not for other names: the owner then searches all its placements."""
     query = "SELECT a.path, b.path, b.owner FROM datastores a, datastores b WHERE a.feed_id = ?1 AND b.feed_id <> ?1"
-    for outer, path, owner in connection.execute(query, (store_id,)).fetchall() if names else ():
+    for outer, path, owner in database.rows(query, store_id) if names else ():
         if path_covers(outer, path):
             way, suffix = path[len(outer) :].split(b"/"), b"@" + owner.encode()
             if any(name in way or name.endswith(suffix) for name in names):
-                note_joined(connection)
+                note_joined(database)
 
 
-def note_joined(connection: sqlite3.Connection) -> None:
+def note_joined(database: Database) -> None:
     """What the joined tree is made of changed: definitions, keys, the member list, folders on the way."""
-    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'joined'")
+    database.increment("joined")
 
 
-def note_settings(connection: sqlite3.Connection) -> None:
-    """A member stated something other than what it holds; see `Reader.settings_counter`."""
-    connection.execute("INSERT INTO meta VALUES ('settings', 1) ON CONFLICT DO UPDATE SET value = value + 1")
-
-
-def note_change(connection: sqlite3.Connection) -> None:
+def note_change(database: Database) -> None:
     """Raise the change counter, which wakes all who wait for the catalogue."""
-    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+    database.increment("changes")
 
 
-def note_stamp(connection: sqlite3.Connection, lamport: int) -> None:
+def note_stamp(database: Database, lamport: int) -> None:
     """Let this home's Lamport clock follow an entry's stamp, unless that lies far beyond everything seen."""
-    connection.execute(
-        "UPDATE meta SET value = max(value, :stamp) WHERE key = 'lamport' AND value >= :stamp - :leap",
-        {"stamp": lamport, "leap": MOST_LEAP},
-    )
+    statement = "UPDATE meta SET value = max(value, ?1) WHERE key = 'lamport' AND value >= ?1 - ?2"
+    database.execute(statement, lamport, MOST_LEAP)
 
 
-def open_numbers(
-    connection: sqlite3.Connection, tree: int, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart
-) -> None:
+def open_numbers(database: Database, tree: int, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart) -> None:
     """A new epoch gives out inode numbers far above every one given before: those of lost creates are not known.
 
     One gap for each epoch number since the base's: an epoch that was left between the two had gaps of its own.
     """
     epochs = min(entry.header.epoch_number - epoch_start.base.epoch_number, MAX_NUMBER // NUMBER_GAP)
-    connection.execute(
-        "UPDATE store_numbers SET next_number = min(next_number + ?, ?) WHERE store = ?",
-        (NUMBER_GAP * epochs, MAX_NUMBER, tree),
-    )
+    values = NUMBER_GAP * epochs, MAX_NUMBER, tree
+    database.execute("UPDATE store_numbers SET next_number = min(next_number + ?, ?) WHERE store = ?", *values)
 
 
-def forget_public(connection: sqlite3.Connection, feed: int, store_id: bytes) -> None:
+def forget_public(database: Database, feed: int, store_id: bytes) -> None:
     """Clear what derives from the public parts of a store feed; they are applied anew afterwards."""
     for table in ("epochs", "snapshots"):
-        connection.execute(f"DELETE FROM {table} WHERE feed = ?", (feed,))
+        database.execute(f"DELETE FROM {table} WHERE feed = ?", feed)
     for table in ("placements", "versions"):  # what is counted of a placement is taken back by its version
-        connection.execute(f"DELETE FROM {table} WHERE feed_id = ?", (store_id,))
+        database.execute(f"DELETE FROM {table} WHERE feed_id = ?", store_id)
 
 
 def open_entry(
@@ -219,20 +211,17 @@ def open_entry(
     raised, and nothing is signed. `applied`: the tree on which this home has tried the entry's operations, so that they
     need not be applied again.
     """
-    connection, key = (
-        database.connection(),
-        database.value("SELECT key FROM keys WHERE name = ?", entry.header.key_name),
-    )
+    key = database.value("SELECT key FROM keys WHERE name = ?", entry.header.key_name)
     if entry.encrypted_part and key is None:
         return False
     # whatever a store's first entry says, its tree begins: nothing could be listed around one without a root
     if not database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, ROOT_NUMBER):
-        make_root(connection, tree, _time_ns(entry))
-        note_joined(connection)
+        make_root(database, tree, _time_ns(entry))
+        note_joined(database)
     if entry.encrypted_part:
         apply = partial(_apply_encrypted, database, tree, entry, key, applied)
-        if reason := (apply() if is_new else attempt(connection, apply)):
-            record_refusal(connection, tree, entry.header.seq, 0, reason)
+        if reason := (apply() if is_new else attempt(database, apply)):
+            record_refusal(database, tree, entry.header.seq, 0, reason)
     elif (start := epoch_start_of(entry, "store")) is not None:
-        open_numbers(connection, tree, entry, start)
+        open_numbers(database, tree, entry, start)
     return True

@@ -9,7 +9,6 @@ once. Until then the database is unchanged, so the owner can also try changes he
 
 from __future__ import annotations
 
-import sqlite3
 import stat
 from collections import defaultdict
 from collections.abc import Sequence
@@ -43,14 +42,15 @@ def count_files(groups: Sequence[tuple[Any, ...]]) -> tuple[int, int]:
     return files, sum(size_bytes or 0 for _, _, size_bytes in groups)
 
 
-def make_root(connection: sqlite3.Connection, store: int, time_ns: int) -> None:
+def make_root(database: Database, store: int, time_ns: int) -> None:
     """The store's root directory, with the time of the feed's first entry."""
-    connection.execute(
+    values = store, ROOT_NUMBER, stat.S_IFDIR | 0o755, time_ns, time_ns, time_ns
+    database.execute(
         "INSERT INTO inodes (store, number, mode, uid, gid, rdev, link_count, size_bytes, mtime_ns, ctime_ns, atime_ns)"
         " VALUES (?, ?, ?, 0, 0, 0, 2, 0, ?, ?, ?)",
-        (store, ROOT_NUMBER, stat.S_IFDIR | 0o755, time_ns, time_ns, time_ns),
+        *values,
     )
-    connection.execute("INSERT INTO store_numbers VALUES (?, ?)", (store, ROOT_NUMBER + 1))
+    database.execute("INSERT INTO store_numbers VALUES (?, ?)", store, ROOT_NUMBER + 1)
 
 
 @dataclass(slots=True)
@@ -119,11 +119,11 @@ class InodeTables:
 
     def write(self) -> None:
         """Store what the operations changed."""
-        with self._database.change() as connection:
+        with self._database.change():
             for statement, alike in groupby(self._statements, itemgetter(0)):
-                connection.executemany(statement, map(itemgetter(1), alike))
+                self._database.execute_many(statement, map(itemgetter(1), alike))
             for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
-                connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
+                self._database.execute_many(statement, [(self._store, *_values(row)) for row in rows.values()])
 
     def changed_inodes(self) -> set[int]:
         """Those that the operations made, changed or removed."""
