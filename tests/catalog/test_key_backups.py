@@ -59,6 +59,6 @@ def test_a_backup_that_came_before_an_update_counts_after_it(federation: TestFed
         connection.execute("DELETE FROM key_backups")
         connection.execute("INSERT INTO refused VALUES (?, ?, 0, ?)", (tree, seq, LATER_VERSION))
         connection.execute("UPDATE meta SET value = 1 WHERE key = 'read_later_operations'")
-    finish_upgrade(bob.writer.applier)
+    finish_upgrade(bob.database, bob.own_domain)
     assert backup_at(bob) == b"keys"
     assert bob.database.rows("SELECT * FROM refused") == []

@@ -13,7 +13,7 @@ import pytest
 
 from collective.catalog.database import migrations
 from collective.catalog.database.connection import is_upgraded, open_for_reading, open_for_writing, upgrade_database
-from collective.catalog.database.migrations import MIGRATIONS, SCHEMA_VERSION, backup_path
+from collective.catalog.database.migrations import SCHEMA_VERSION, backup_path
 from collective.core.errors import Full, Misconfigured
 from collective.core.observe import Field, Observer
 
@@ -31,8 +31,7 @@ def database(tmp_path: Path) -> Path:
     path = tmp_path / "catalog.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
-        for name in MIGRATIONS[:OLD]:
-            connection.executescript(resources.files(migrations.__package__).joinpath(name).read_text())
+        connection.executescript(resources.files(migrations.__package__).joinpath("schema.sql").read_text())
         connection.executescript(f"PRAGMA user_version = {OLD}; UPDATE meta SET value = 77 WHERE key = 'changes'")
     return path
 
@@ -61,6 +60,14 @@ def test_an_upgrade_keeps_the_file_from_before(database: Path) -> None:
     again = Events()
     upgrade_database(database, again)
     assert again == {}
+
+
+def test_a_schema_before_the_first_release_is_refused(database: Path) -> None:
+    with closing(sqlite3.connect(database)) as connection:
+        connection.execute(f"PRAGMA user_version = {OLD - 1}")
+    with pytest.raises(Misconfigured, match="no release"):
+        upgrade_database(database, Events())
+    assert state(database) == (OLD - 1, 77)
 
 
 def test_without_room_nothing_is_changed(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -303,22 +303,22 @@ def test_whatever_a_member_sends_is_answered(seed: int, compare_and_set: bool) -
         federation.close()
 
 
-def as_version_1(catalog: Catalog, path: Path) -> None:
-    """Write a database of the first version with what a catalogue has: its tables and columns, no others."""
+def as_first_release(catalog: Catalog, path: Path) -> None:
+    """Write a database of the first release with what a catalogue has: its tables and columns, no others."""
     old = sqlite3.connect(path)
     old.executescript(resources.files("collective.catalog.database").joinpath("schema.sql").read_text())
     old.execute("DELETE FROM meta")
     old.execute("ATTACH ? AS new", (str(catalog.database.path),))
     for (table,) in old.execute("SELECT name FROM main.sqlite_master WHERE type = 'table'").fetchall():
         columns = ", ".join(row[1] for row in old.execute(f"PRAGMA main.table_info({table})"))
-        where = "WHERE key IN ('changes', 'lamport')" if table == "meta" else ""
+        where = "WHERE key IN ('changes', 'lamport', 'joined', 'staged', 'pages_wanted')" if table == "meta" else ""
         old.execute(f"INSERT INTO main.{table} SELECT {columns} FROM new.{table} {where}")
-    old.execute("PRAGMA user_version = 1")
+    old.execute("PRAGMA user_version = 5")
     old.commit()
     old.close()
 
 
-def test_a_database_of_version_1_comes_along(federation: TestFederation) -> None:
+def test_a_database_of_the_first_release_comes_along(federation: TestFederation) -> None:
     """Opened by this version it has the same tree, and what it never kept is worked out from the entries."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
@@ -331,7 +331,7 @@ def test_a_database_of_version_1_comes_along(federation: TestFederation) -> None
     for name, catalog in (("alice", alice), ("bob", bob)):
         expected, shown = state_of(catalog), tree_of(catalog)
         old = federation.folder(name) / "old.db"
-        as_version_1(catalog, old)
+        as_first_release(catalog, old)
         catalog.close()
         for left in federation.folder(name).glob("catalog.db*"):
             left.unlink()
@@ -339,7 +339,7 @@ def test_a_database_of_version_1_comes_along(federation: TestFederation) -> None
         again = federation.catalogs[name] = federation.open(name)
         assert state_of(again) == expected
         assert tree_of(again) == shown
-        assert again.database.row("SELECT value FROM meta WHERE key = 'rederive'") == (0,)
+        assert again.database.row("SELECT value FROM meta WHERE key = 'reread_statements'") == (0,)
         assert [version.size_bytes for version in versions.list_versions(again.writer, b"/media/d/file")] == [3, 2, 1]
         reader = Reader.open(again.database.path, again.own_domain)
         assert tree_of(again) == shown  # through a reading connection

@@ -1,6 +1,6 @@
 """Brings a database file to this program's schema: copies it first, then runs all migrations, or none.
 
-`user_version` counts the migrations applied. `meta.readable_since` is the oldest schema whose readers understand the
+`user_version` is the number of its schema. `meta.readable_since` is the oldest schema whose readers understand the
 present one: a mount that runs on through an upgrade goes on with its own program.
 """
 
@@ -19,8 +19,7 @@ from collective.core.whole_files import sync_folder
 
 SCHEMA_VERSION = 13
 READABLE_SINCE = 9  # raise it with a migration that takes away what readers of the schema before it use
-# Each migration is one SQL script that takes the file from its number to the next; the first is schema.sql.
-MIGRATIONS: tuple[str, ...] = ("schema.sql", *(f"migration-{number}.sql" for number in range(2, SCHEMA_VERSION + 1)))
+FIRST_VERSION = 5  # of the first release, which schema.sql makes; migration-N.sql leads to schema N
 SPARE_BYTES = 16 * MIB
 COPY_PAGES = 4096  # at a time, so that an interrupt is noticed
 
@@ -33,21 +32,21 @@ def backup_path(database: Path, version: int) -> Path:
 def migrate(connection: sqlite3.Connection, path: Path, observer: Observer = SILENT) -> None:
     """Apply what is missing, in one transaction. A file with content is copied before, and the copy kept.
 
-    Raises: Misconfigured (written by a newer program), Full (no room for the copy; nothing was changed), sqlite3.Error.
+    Raises: Misconfigured (written by a newer or an unreleased program), Full (no room for the copy; nothing was
+    changed), sqlite3.Error.
     """
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if version > SCHEMA_VERSION:
         raise Misconfigured(f"{path} has schema {version}, this version knows {SCHEMA_VERSION}", "update Collective")
+    if 0 < version < FIRST_VERSION:
+        raise Misconfigured(f"{path} has schema {version}, which no release wrote", "start it once with version 0.1.0")
     if version == SCHEMA_VERSION:
         return
     backup = None
     if version:
         observer.info("database.upgrading", schema=version, to_schema=SCHEMA_VERSION)
         backup = _back_up(connection, path, version)
-    steps = [
-        f"{resources.files(__package__).joinpath(MIGRATIONS[number]).read_text()}\nPRAGMA user_version = {number + 1};"
-        for number in range(version, SCHEMA_VERSION)
-    ]
+    steps = [_script(number) for number in range(max(version + 1, FIRST_VERSION), SCHEMA_VERSION + 1)]
     readable = f"INSERT OR REPLACE INTO meta VALUES ('readable_since', {READABLE_SINCE});"
     try:
         connection.executescript("\n".join(["BEGIN IMMEDIATE;", *steps, readable, "COMMIT;"]))
@@ -66,6 +65,12 @@ def migrate(connection: sqlite3.Connection, path: Path, observer: Observer = SIL
             kept_before=str(backup),
             kept_bytes=backup.stat().st_size,
         )
+
+
+def _script(version: int) -> str:
+    """The SQL that leads to a schema."""
+    name = "schema.sql" if version == FIRST_VERSION else f"migration-{version}.sql"
+    return f"{resources.files(__package__).joinpath(name).read_text()}\nPRAGMA user_version = {version};"
 
 
 def _back_up(connection: sqlite3.Connection, path: Path, version: int) -> Path:

@@ -9,27 +9,21 @@ from __future__ import annotations
 from functools import partial
 
 from collective.catalog.database.connection import Database
-from collective.catalog.entries.entry import decode, decrypt_part, parse_entry, parse_store_public
-from collective.catalog.feeds.applier import EntryApplier
-from collective.catalog.state import shadow_tree
+from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import forget_unusable
-from collective.catalog.state.epochs import note_entry
 from collective.catalog.state.members import apply_member_operation
-from collective.catalog.state.stores import apply_store_public, forget_public, note_joined, stored_entries
+from collective.catalog.state.stores import stored_entries
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.wire import feed_pb2
 
 
-def finish_upgrade(applier: EntryApplier) -> None:
+def finish_upgrade(database: Database, own_domain: str) -> None:
     """Run the steps that migrations asked for, and drop the DataStores that this version would not have taken."""
-    database = applier.database
     with database.change():
-        if _take_request(database, "rederive"):
-            _rederive(applier)
-        forget_unusable(database, applier.reader.own_domain)
+        forget_unusable(database, own_domain)
         if _take_request(database, "reread_statements"):
             _reread_statements(database)
         if _take_request(database, "read_later_operations"):
@@ -39,20 +33,6 @@ def finish_upgrade(applier: EntryApplier) -> None:
 def _take_request(database: Database, key: str) -> bool:
     """Whether a migration asked for a step. The request ends with the transaction that runs it."""
     return database.execute("UPDATE meta SET value = 0 WHERE key = ? AND value", key) > 0
-
-
-def _rederive(applier: EntryApplier) -> None:
-    """Rebuild the derived tables of all stores from their entries."""
-    database = applier.database
-    for feed, store_id in database.rows("SELECT id, feed_id FROM feeds WHERE kind = 'store'"):
-        forget_public(database, feed, store_id)
-        for entry in stored_entries(database, feed):
-            note_entry(database, feed, entry.header)
-            apply_store_public(database, store_id, parse_store_public(entry.public_part), entry.header.seq)
-        shadow_tree.show(applier.database, feed, shadow_tree.begin(applier.database), 0)
-        while applier.open_waiting(store_id):
-            continue
-    note_joined(database)
 
 
 def _reread_statements(database: Database) -> None:

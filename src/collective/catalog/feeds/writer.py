@@ -90,7 +90,7 @@ class FeedWriter:
         self._keeps_later = False
         self.database.after_commit.append(self._committed)
         self.database.after_rollback.append(self._unannounced.clear)
-        finish_upgrade(applier)
+        finish_upgrade(self.database, self.own_domain)
         for feed_id, position in self.reader.heads().items():
             if self.is_own(feed_id):
                 self._announced[feed_id] = position.seq
