@@ -17,8 +17,7 @@ from contextlib import suppress
 from collective.catalog.commit.preconditions import View, changed_inode, named_places
 from collective.catalog.permissions import Verdict
 from collective.catalog.queries.reader import Reader
-from collective.catalog.tree.inode_tables import InodeRow
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused
 from collective.wire import feed_pb2

@@ -20,9 +20,9 @@ from google.protobuf.message import Message
 from collective.catalog.models import DataStore
 from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.queries.reader import Reader
-from collective.catalog.tree.inode_tables import InodeRow, InodeTables
+from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK
-from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
+from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER, InodeRow
 from collective.wire import feed_pb2
 
 NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbers, of changes and expectations

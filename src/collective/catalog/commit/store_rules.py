@@ -22,8 +22,7 @@ from collective.catalog.state.kept_files import (
     is_lock_folder,
     refusal,
 )
-from collective.catalog.tree.inode_tables import InodeRow
-from collective.catalog.tree.operations import RENAME_EXCHANGE
+from collective.catalog.tree.operations import RENAME_EXCHANGE, InodeRow
 from collective.wire import feed_pb2
 
 Refusal = tuple[str, int]

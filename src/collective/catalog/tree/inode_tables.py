@@ -12,13 +12,13 @@ from __future__ import annotations
 import stat
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 from typing import Any
 
 from collective.catalog.database.connection import Database
-from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, apply_operation, bounded
+from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow, apply_operation, bounded
 from collective.wire import feed_pb2
 
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
@@ -51,33 +51,6 @@ def make_root(database: Database, store: int, time_ns: int) -> None:
         *values,
     )
     database.execute("INSERT INTO store_numbers VALUES (?, ?)", store, ROOT_NUMBER + 1)
-
-
-@dataclass(slots=True)
-class InodeRow:
-    """A row of `inodes`, without its tree."""
-
-    number: int
-    mode: int
-    uid: int
-    gid: int
-    rdev: int
-    link_count: int
-    size_bytes: int
-    mtime_ns: int
-    ctime_ns: int
-    atime_ns: int
-    symlink_target: bytes | None
-    version_id: bytes | None
-    content: bytes | None
-    creator: str
-    content_change: int
-    content_actor: str
-    provisional: bool
-
-    @property
-    def is_directory(self) -> bool:
-        return stat.S_ISDIR(self.mode)
 
 
 _COLUMNS = [column.name for column in fields(InodeRow)]
@@ -193,25 +166,14 @@ class InodeTables:
 
     # ------------------------------------------------------------ what the rules change
 
-    def insert(self, number: int, attributes: Attributes) -> None:
-        self._inodes[number] = self._created[number] = InodeRow(
-            number,
-            attributes.mode,
-            attributes.uid,
-            attributes.gid,
-            attributes.rdev,
-            attributes.link_count,
-            attributes.content.size_bytes,
-            attributes.mtime_ns,
-            attributes.ctime_ns,
-            attributes.mtime_ns,
-            attributes.symlink_target,
-            *_columns(attributes.content),
-            self._writer,
-            self._change,
-            self._actor,
-            attributes.provisional,
-        )
+    def insert(self, row: InodeRow, content: feed_pb2.Content) -> None:
+        row.creator = self._writer
+        self._set_content(row, content)
+        self._inodes[row.number] = self._created[row.number] = row
+
+    def _set_content(self, row: InodeRow, content: feed_pb2.Content) -> None:
+        row.version_id, row.content = _columns(content)
+        row.size_bytes, row.content_change, row.content_actor = content.size_bytes, self._change, self._actor
 
     def _changing(self, number: int) -> InodeRow:
         row = self._inodes[number]
@@ -229,9 +191,8 @@ class InodeTables:
         row = self._changing(number)
         if not row.provisional:
             self._add_history(row, row.content, removed=False)
-        row.version_id, row.content = _columns(content)
-        row.size_bytes, row.provisional = content.size_bytes, provisional
-        row.content_change, row.content_actor = self._change, self._actor
+        self._set_content(row, content)
+        row.provisional = provisional
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
         """Files, folders and links stay in the history with their attributes; files that were not finished do not."""

@@ -10,8 +10,10 @@ equals the live one; applying a prefix again changes nothing; a view and the tab
 from __future__ import annotations
 
 import stat
-from typing import NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import Protocol
 
+from collective.catalog.models import Node
 from collective.core.address import validate_name
 from collective.core.errors import Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -31,20 +33,11 @@ class _SkipError(Exception):
     """The operation makes no sense here; the reason."""
 
 
-class Inode(Protocol):
-    """What the rules need to know of an inode. A tree may change it in place."""
+@dataclass(slots=True)
+class InodeRow:
+    """A row of `inodes`, without its tree. `provisional`: users will not want its content back once it is replaced."""
 
-    @property
-    def mode(self) -> int: ...
-    @property
-    def link_count(self) -> int: ...
-    @property
-    def is_directory(self) -> bool: ...
-
-
-class Attributes(NamedTuple):
-    """A new inode. `provisional`: users will not want its content back once it is replaced."""
-
+    number: int
     mode: int
     uid: int
     gid: int
@@ -52,9 +45,23 @@ class Attributes(NamedTuple):
     link_count: int
     mtime_ns: int
     ctime_ns: int
+    atime_ns: int
     symlink_target: bytes | None
-    content: feed_pb2.Content  # only a size, unless it is a file
     provisional: bool
+    # the tables set these for a new inode
+    size_bytes: int = 0
+    version_id: bytes | None = None
+    content: bytes | None = None
+    creator: str = ""
+    content_change: int = 0
+    content_actor: str = ""
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+Inode = InodeRow | Node  # of the tables, which change it in place, or of an overlay
 
 
 class TreeState(Protocol):
@@ -67,7 +74,9 @@ class TreeState(Protocol):
 
     def parent_of(self, directory: int) -> int | None: ...
     def has_names(self, directory: int) -> bool: ...
-    def insert(self, number: int, attributes: Attributes) -> None: ...
+    def insert(self, row: InodeRow, content: feed_pb2.Content) -> None:
+        """`content` has only a size, unless it is a file's."""
+
     def update(self, number: int, changes: dict[str, int]) -> None:
         """Set columns: mode, uid, gid, link_count, mtime_ns, ctime_ns, atime_ns."""
         ...
@@ -123,7 +132,9 @@ class _Rules:
         target = change.symlink_target if kind == stat.S_IFLNK else None
         is_file = kind == stat.S_IFREG
         mtime_ns = change.mtime_nanoseconds if change.HasField("mtime_nanoseconds") else self._time_ns
-        attributes = Attributes(
+        content = _checked(change.content) if is_file else feed_pb2.Content(size_bytes=len(target or b""))
+        row = InodeRow(
+            number=change.inode,
             mode=change.mode,
             uid=change.uid,
             gid=change.gid,
@@ -132,12 +143,12 @@ class _Rules:
             mtime_ns=mtime_ns,
             # a content that came after the name is the later change
             ctime_ns=max(self._time_ns, mtime_ns) if change.content.size_bytes else self._time_ns,
+            atime_ns=mtime_ns,
             symlink_target=target,
-            content=_checked(change.content) if is_file else feed_pb2.Content(size_bytes=len(target or b"")),
             # a file made empty and filled afterwards: users do not want the empty one back
             provisional=not (is_file and change.HasField("content")),
         )
-        self._tree.insert(change.inode, attributes)
+        self._tree.insert(row, content)
         self._tree.add_name(change.parent, change.name, change.inode)
         self._touch(change.parent, self._time_ns, subfolders=int(directory))
 

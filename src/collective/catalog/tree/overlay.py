@@ -19,7 +19,7 @@ from contextlib import suppress
 
 from collective.catalog.models import DataStore, Inline, Node, content_in
 from collective.catalog.tree.namespace import NUMBER_BITS
-from collective.catalog.tree.operations import MAX_NUMBER, Attributes, apply_operation
+from collective.catalog.tree.operations import MAX_NUMBER, InodeRow, apply_operation
 from collective.catalog.tree.overrides import (
     Base,
     Contents,
@@ -376,29 +376,29 @@ class StoreState:
         self._touch(override)
         return override
 
-    def insert(self, number: int, attributes: Attributes) -> None:
-        ino = self._prefix | number
+    def insert(self, row: InodeRow, content: feed_pb2.Content) -> None:
+        ino = self._prefix | row.number
         override = self._overlay.nodes.setdefault(ino, NodeOverride(ino=ino))
         self._touch(override)
-        override.content = content_in(self._store.feed_id, attributes.content)
+        override.content = content_in(self._store.feed_id, content)
         override.node = Node(
             ino=ino,
-            mode=attributes.mode,
-            uid=attributes.uid,
-            gid=attributes.gid,
-            size_bytes=attributes.content.size_bytes,
-            mtime_ns=attributes.mtime_ns,
-            ctime_ns=attributes.ctime_ns,
-            atime_ns=attributes.mtime_ns,
-            link_count=attributes.link_count,
-            symlink_target=attributes.symlink_target,
+            mode=row.mode,
+            uid=row.uid,
+            gid=row.gid,
+            size_bytes=content.size_bytes,
+            mtime_ns=row.mtime_ns,
+            ctime_ns=row.ctime_ns,
+            atime_ns=row.atime_ns,
+            link_count=row.link_count,
+            symlink_target=row.symlink_target,
             store_id=self._store.feed_id,
-            number=number,
+            number=row.number,
             owner=self._store.owner,
-            version_id=attributes.content.version_id or None,
-            rdev=attributes.rdev,
+            version_id=content.version_id or None,
+            rdev=row.rdev,
             creator=self._writer,
-            hole_bytes=attributes.content.hole_bytes,
+            hole_bytes=content.hole_bytes,
         )
         fresh = self._overlay.fresh.setdefault(ino, FreshOverride(ino=ino))
         self._touch(fresh)
