@@ -86,18 +86,17 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
         if old.is_hidden and successor.readable and writer.reader.could_adopt(successor.owner, old):
             writer.database.move_marks(old.store_number, successor.store_number)  # inodes keep their numbers
         if writer.reader.could_adopt(successor.owner, old, feed_pb2.DELETE):
-            page = (
-                "SELECT version_id FROM versions v WHERE feed_id = ?1 AND version_id > ?2 AND NOT EXISTS (SELECT 1"
-                " FROM missing_copies WHERE domain = ?3 AND feed_id = ?1 AND seq = v.seq AND version_id = v.version_id)"
-                " ORDER BY version_id LIMIT ?4"
-            )
-            after = b""
-            while versions := writer.database.column(page, successor.feed_id, after, successor.owner, VERSIONS_AT_ONCE):
-                writer.database.execute_many(
-                    "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ? AND NOT released",
-                    [(old.feed_id, version) for version in versions],
-                )
-                after = versions[-1]
+            for rows in writer.database.batches(
+                "SELECT version_id FROM versions v WHERE feed_id = ?1 AND version_id > ?3 AND NOT EXISTS (SELECT 1"
+                " FROM missing_copies WHERE domain = ?2 AND feed_id = ?1 AND seq = v.seq AND version_id = v.version_id)"
+                " ORDER BY version_id",
+                successor.feed_id,
+                successor.owner,
+                after=(b"",),
+                size=VERSIONS_AT_ONCE,
+            ):
+                statement = "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ? AND NOT released"
+                writer.database.execute_many(statement, [(old.feed_id, version) for (version,) in rows])
                 yield
 
 
@@ -187,25 +186,25 @@ class _Copying:
     linked: set[int] = field(default_factory=set)  # files with several names that `operations` create
 
     def all(self) -> Iterator[None]:
-        page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
+        page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name"
+        database = self.writer.database
         folders, passes = [ROOT_NUMBER], 1
         while folders:
-            folder, after = folders.pop(), b""
-            while rows := self.writer.database.rows(page, self.old.store_number, folder, after, NAMES_AT_ONCE):
+            folder = folders.pop()
+            for rows in database.batches(page, self.old.store_number, folder, after=(b"",), size=NAMES_AT_ONCE):
                 if not self._has(folder):  # removed here before it was filled: the next pass makes it again
                     if passes == MAX_PASSES:
                         raise Conflict("folders are being removed from it", "adopt it again when that is done")
                     folders, passes = [ROOT_NUMBER], passes + 1
                     break
-                after = rows[-1][0]
-                with self.writer.database.change():
+                with database.change():
                     for name, number, mode, names in rows:
                         self._bring(folder, name, number, is_linked=names > 1)
                         if stat.S_ISDIR(mode):
                             folders.append(number)
                     self._append()
                 yield
-            with self.writer.database.change():
+            with database.change():
                 self._set_attributes(folder)
                 self._append()
 

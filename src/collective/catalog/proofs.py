@@ -134,16 +134,10 @@ def missed_members(writer: FeedWriter, version: Version) -> frozenset[str]:
 
 def copies_in_order(writer: FeedWriter, domain: str) -> Iterator[tuple[Version, int]]:
     """(version, plain bytes) of each copy that a member holds of own DataStores. Not for event loops."""
+    query = (
+        "SELECT version_id, size_bytes FROM copies WHERE feed_id = ? AND domain = ? AND held AND NOT released"
+        " AND version_id > ? ORDER BY version_id"
+    )
     for store in writer.reader.own_datastores():
-        after: bytes | None = b""
-        while after is not None:
-            rows = writer.database.rows(
-                "SELECT version_id, size_bytes FROM copies WHERE feed_id = ? AND version_id > ? AND domain = ?"
-                " AND held AND NOT released ORDER BY version_id LIMIT ?",
-                store.feed_id,
-                after,
-                domain,
-                ROWS_AT_ONCE,
-            )
+        for rows in writer.database.batches(query, store.feed_id, domain, after=(b"",), size=ROWS_AT_ONCE):
             yield from (((store.feed_id, version), size_bytes) for version, size_bytes in rows)
-            after = rows[-1][0] if len(rows) == ROWS_AT_ONCE else None

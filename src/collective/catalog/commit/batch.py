@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, Kept
@@ -169,8 +169,9 @@ class Batch:
 
     def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
-        query = "SELECT random FROM operations WHERE writer = ? AND random"
-        absorbed = {id_ for (id_,) in self._rows_in(query, self._domain, [one.operation.id.random for one in changes])}
+        query = "SELECT random FROM operations WHERE writer = ? AND random IN ({})"
+        ids = [one.operation.id.random for one in changes]
+        absorbed = {id_ for (id_,) in self._writer.database.rows_in(query, self._domain, ids=ids)}
         self._read_versions([version for one in changes if (version := content_of(one.operation).version_id)])
         outcomes, position = [], None
         for one in changes:
@@ -197,19 +198,11 @@ class Batch:
         return outcomes, self._append() or position
 
     def _read_versions(self, versions: list[bytes]) -> None:
-        query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id"
-        for version_id, is_released, layout in self._rows_in(query, self._store.feed_id, versions):
+        query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id IN ({})"
+        for version_id, is_released, layout in self._writer.database.rows_in(query, self._store.feed_id, ids=versions):
             self._layouts[version_id] = feed_pb2.Layout.FromString(layout)
             if is_released:
                 self._released.add(version_id)
-
-    def _rows_in(self, query: str, of: str | bytes, ids: list[bytes]) -> list[tuple[Any, ...]]:
-        """The rows of a query whose last column is one of `ids`: one query, not one for each change."""
-        if not ids:
-            return []
-        marks = 1 << (len(ids) - 1).bit_length()  # few forms of the query: SQLite keeps them
-        more = ids[:1] * (marks - len(ids))
-        return self._writer.database.rows(f"{query} IN ({', '.join('?' * marks)})", of, *ids, *more)
 
     # ------------------------------------------------------------ one change
 

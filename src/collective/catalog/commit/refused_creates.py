@@ -71,13 +71,11 @@ class RefusedCreates:
         return database.value(query, self._rows[inode]) if inode in self._rows else None
 
     def _update(self, database: Database, store_id: bytes) -> None:
-        query = (
-            "SELECT number, operation FROM staged WHERE feed_id = ? AND state = 'refused' AND number > ?"
-            " ORDER BY number LIMIT ?"
-        )
-        if self._rows and not database.has(query, store_id, 0, 1):
+        refused = "FROM staged WHERE feed_id = ? AND state = 'refused'"
+        if self._rows and not database.has(f"SELECT 1 {refused} LIMIT 1", store_id):
             self._rows.clear()
-        while rows := database.rows(query, store_id, self._read_up_to, ROWS_PER_READ):
+        query = f"SELECT number, operation {refused} AND number > ? ORDER BY number"
+        for rows in database.batches(query, store_id, after=(self._read_up_to,), size=ROWS_PER_READ):
             for number, raw in rows:
                 operation = submit_pb2.StagedOperation.FromString(raw).operation
                 if operation.create.inode or operation.set_content.inode:

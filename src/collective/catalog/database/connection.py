@@ -33,6 +33,7 @@ from collective.core.observe import SILENT, Observer
 BUSY_MILLISECONDS = 10_000
 WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, and each commit empties theirs
 WAL_PAGES = 4000  # of 4 KiB, then they go to the file: ids are random, a large entry changes as many pages as it has
+IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
@@ -162,6 +163,27 @@ class Database:
     def column(self, query: str, *values: object) -> list[Any]:
         """The first value of every row."""
         return [row[0] for row in self.rows(query, *values)]
+
+    def rows_in(self, query: str, *values: object, ids: Sequence[bytes]) -> list[tuple[Any, ...]]:
+        """The rows of a query whose last condition is `IN ({})`, for any number of ids."""
+        rows = []
+        for start in range(0, len(ids), IDS_PER_QUERY):
+            part = ids[start : start + IDS_PER_QUERY]
+            count = 1 << (len(part) - 1).bit_length()  # few forms of the query: SQLite keeps them
+            padding = [part[0]] * (count - len(part))
+            rows += self.rows(query.format(",".join("?" * count)), *values, *part, *padding)
+        return rows
+
+    def batches(
+        self, query: str, *values: object, after: tuple[object, ...], size: int
+    ) -> Iterator[list[tuple[Any, ...]]]:
+        """Keyset pagination: `size` rows at a time, and no query is open in between.
+
+        The query selects its key first, orders by it, and takes the key to continue `after` as its last parameters.
+        """
+        while rows := self.rows(f"{query} LIMIT {size}", *values, *after):
+            yield rows
+            after = rows[-1][: len(after)]
 
     @contextmanager
     def change(self) -> Iterator[sqlite3.Connection]:

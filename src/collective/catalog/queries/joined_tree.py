@@ -317,16 +317,12 @@ class JoinedTree:
         if not self._rows:
             self._overlay, self._stores, self._has_remains = Overlay(committed, self._queued_content), {}, False
         known = self._reader.stores_at(counters.joined)
-        last = self._last_read()
-        while rows := database.rows(
+        query = (
             "SELECT number, feed_id, random, since_ms, operation, state FROM staged"
-            " WHERE number > ? AND number <= ? AND shown ORDER BY number LIMIT ?",
-            last,
-            self._up_to,
-            ROWS_PER_LOOK,
-        ):
+            " WHERE shown AND number <= ? AND number > ? ORDER BY number"
+        )
+        for rows in database.batches(query, self._up_to, after=(self._last_read(),), size=ROWS_PER_LOOK):
             for number, feed_id, random, since_ms, raw, state in rows:
-                last = number
                 store = known.get(feed_id)
                 self._rows += _ROW.pack(number, random)
                 if not _is_shown(store):

@@ -34,7 +34,6 @@ from collective.core.sizes import by_size
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
 from collective.wire import feed_pb2, submit_pb2
 
-NAMES_PER_QUERY = 16_384  # SQLite takes twice as many values
 _VALUE = "(SELECT value FROM meta WHERE key = '{}')"
 _COUNTERS = "SELECT " + ", ".join(map(_VALUE.format, ("changes", "joined", "staged")))
 
@@ -469,13 +468,13 @@ class Reader:
         self, store_id: bytes, version_ids: Sequence[bytes], placed_on: str = ""
     ) -> dict[bytes, tuple[feed_pb2.Layout, bool]]:
         """As `committed_layout`, of those that there are; and whether each is placed on a member."""
-        rows = self.database.rows(
+        rows = self.database.rows_in(
             "SELECT v.version_id, v.layout, EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id"
             " AND p.version_id = v.version_id AND p.domain = ?) FROM versions v"
-            f" WHERE v.feed_id = ? AND v.version_id IN ({_marks(version_ids)})",
+            " WHERE v.feed_id = ? AND v.version_id IN ({})",
             placed_on,
             store_id,
-            *version_ids,
+            ids=version_ids,
         )
         return {id_: (feed_pb2.Layout.FromString(layout), bool(is_placed)) for id_, layout, is_placed in rows}
 
@@ -487,13 +486,13 @@ class Reader:
 
     def held_layouts(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, feed_pb2.Layout]:
         """The layouts of those versions that are placed on this home and that it holds whole."""
-        rows = self.database.rows(
+        rows = self.database.rows_in(
             "SELECT v.version_id, v.layout FROM versions v JOIN copies c ON c.feed_id = v.feed_id AND"
             " c.version_id = v.version_id JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE v.feed_id = ?"
-            f" AND c.domain = ? AND c.held AND v.version_id IN ({_marks(version_ids)})",
+            " AND c.domain = ? AND c.held AND v.version_id IN ({})",
             store_id,
             self.own_domain,
-            *version_ids,
+            ids=version_ids,
         )
         return {version_id: feed_pb2.Layout.FromString(layout) for version_id, layout in rows}
 
@@ -512,11 +511,7 @@ class Reader:
 
     def pages(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
         """Pages by their names, as far as they are here."""
-        found: dict[bytes, bytes] = {}
-        for start in range(0, len(names), NAMES_PER_QUERY):
-            part = names[start : start + NAMES_PER_QUERY]
-            found |= self.database.rows(f"SELECT name, page FROM pages WHERE name IN ({_marks(part)})", *part)
-        return found
+        return dict(self.database.rows_in("SELECT name, page FROM pages WHERE name IN ({})", ids=names))
 
     def placed_members(self, store_id: bytes, version_id: bytes) -> list[str]:
         """The members that are to hold a version, in order."""
@@ -548,11 +543,11 @@ class Reader:
     def _placed_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, list[str]]:
         """By version, the members on whom it is placed and that hold it, in order."""
         found: dict[bytes, list[str]] = {}
-        for version_id, domain in self.database.rows(
+        for version_id, domain in self.database.rows_in(
             "SELECT c.version_id, c.domain FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-            f" WHERE c.feed_id = ? AND c.held AND c.version_id IN ({_marks(version_ids)}) ORDER BY c.rank",
+            " WHERE c.feed_id = ? AND c.held AND c.version_id IN ({}) ORDER BY c.rank",
             store_id,
-            *version_ids,
+            ids=version_ids,
         ):
             found.setdefault(version_id, []).append(domain)
         return found
@@ -627,7 +622,3 @@ def _is_intact(entry: bytes, digest: object) -> bool:
         return parse_entry(entry).hash == digest
     except Corrupt:
         return False
-
-
-def _marks(values: Sequence[bytes]) -> str:
-    return ",".join("?" * len(values))

@@ -23,6 +23,7 @@ from collections.abc import Container, Iterator, Set
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
@@ -127,18 +128,13 @@ def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], fe
 def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
     """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, gave it up,
     wrote it)."""
-    after = (b"", b"")
-    while rows := writer.database.rows(
+    query = (
         f"SELECT v.feed_id, v.version_id, v.layout, {STATED_HERE}, {PLACED_HERE}, EXISTS (SELECT 1 FROM held h"
         f" WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id), {_GIVEN_UP}, v.writer = ?1"
         f" FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND {condition}"
-        " ORDER BY v.feed_id, v.version_id LIMIT ?4",
-        writer.own_domain,
-        *after,
-        VERSIONS_AT_ONCE,
-    ):
-        yield rows
-        after = rows[-1][0], rows[-1][1]
+        " ORDER BY v.feed_id, v.version_id"
+    )
+    return writer.database.batches(query, writer.own_domain, after=(b"", b""), size=VERSIONS_AT_ONCE)
 
 
 class _Search:
@@ -190,19 +186,13 @@ class _Search:
                         self._keep(feed_id, layout)
 
     def queued(self) -> Iterator[None]:
-        after = 0
-        while rows := self._writer.database.rows(
-            "SELECT number, feed_id, operation FROM staged WHERE number > ? ORDER BY number LIMIT ?",
-            after,
-            VERSIONS_AT_ONCE,
-        ):
-            for number, store_id, raw in rows:
-                after = number
+        query = "SELECT number, feed_id, operation FROM staged WHERE number > ? ORDER BY number"
+        for rows in self._writer.database.batches(query, after=(0,), size=VERSIONS_AT_ONCE):
+            for _, store_id, raw in rows:
                 change = submit_pb2.StagedOperation.FromString(raw)
                 self._keep(store_id, change.layout)
-                for content in (change.operation.create.content, change.operation.set_content.content):
-                    if content.version_id:
-                        self.named.add(content.version_id)
+                if version_id := content_of(change.operation).version_id:
+                    self.named.add(version_id)
             yield
 
     def versions(self, found: Unneeded, in_step: Container[str]) -> Iterator[None]:

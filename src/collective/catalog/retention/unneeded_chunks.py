@@ -36,13 +36,8 @@ class Leaving:
 def note_found(writer: FeedWriter, chunks: Chunks, found: Unneeded) -> Iterator[None]:
     """Keep what a search left over. One change each step."""
     now = running_seconds(writer)
-    after = b""
-    while rows := writer.database.rows(
-        "SELECT chunk_id FROM unneeded_chunks WHERE chunk_id > ? AND NOT deleted ORDER BY chunk_id LIMIT ?",
-        after,
-        ROWS_PER_SLICE,
-    ):
-        after = rows[-1][0]
+    query = "SELECT chunk_id FROM unneeded_chunks WHERE chunk_id > ? AND NOT deleted ORDER BY chunk_id"
+    for rows in writer.database.batches(query, after=(b"",), size=ROWS_PER_SLICE):
         needed = [row for row in rows if chunks.size_of(row[0]) is None]
         if needed:
             writer.database.execute_many("DELETE FROM unneeded_chunks WHERE chunk_id = ?", needed)

@@ -16,8 +16,9 @@ import builtins
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
-from collective.catalog.models import DataStore, Inline, Node, content_in
+from collective.catalog.models import DataStore, Inline, Node, content_in, folder_entries
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, InodeRow, apply_operation
 from collective.catalog.tree.overrides import (
@@ -356,12 +357,8 @@ class StoreState:
         return place[0] & (MAX_NUMBER - 1) if place is not None else None
 
     def has_names(self, directory: int) -> bool:
-        ino, after = self._prefix | directory, b""
-        while page := self._overlay.list(ino, after, 64):
-            if any(node.store_id == self._store.feed_id for _, node in page):
-                return True
-            after = page[-1][0]
-        return False
+        entries = folder_entries(partial(self._overlay.list, limit=64), self._prefix | directory)
+        return any(node.store_id == self._store.feed_id for _, node in entries)
 
     # ------------------------------------------------------------ what the rules change
 
