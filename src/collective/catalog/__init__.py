@@ -11,7 +11,6 @@ operations of a command by path.
 
 from collective.catalog.catalog import Catalog, Write
 from collective.catalog.commit.batch import ChooseMembers
-from collective.catalog.commit.outbox import Pending
 from collective.catalog.database.connection import is_upgraded, upgrade_database
 from collective.catalog.entries.chain_rules import Gap, position_in
 from collective.catalog.entries.entry import member_feed_id
@@ -43,7 +42,6 @@ __all__ = [
     "Offer",
     "Overlay",
     "OwnKeys",
-    "Pending",
     "Reader",
     "SupersededEntries",
     "VersionReference",

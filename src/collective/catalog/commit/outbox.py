@@ -32,7 +32,7 @@ from collective.catalog.state.validation import ID_BYTES
 from collective.catalog.tree.namespace import located
 from collective.core.errors import Full, NotFound, Refused
 from collective.core.sizes import MIB, by_size
-from collective.wire import feed_pb2, submit_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 Change = submit_pb2.StagedOperation
 MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
@@ -55,20 +55,6 @@ class QueuedRow:
 
     number: int
     change: Change
-
-
-@dataclass(frozen=True)
-class Pending:
-    """One queued change, for people."""
-
-    number: int
-    store_id: bytes
-    owner: str
-    path: bytes  # in the joined tree, as far as it can be known
-    change: str
-    state: str
-    reason: str
-    since_milliseconds: int
 
 
 def enqueue(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], *, now: float) -> list[int]:
@@ -235,7 +221,7 @@ def send_again(writer: FeedWriter, store_id: bytes) -> int:
     return writer.database.execute(statement, WAITING, store_id, DONE)
 
 
-def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
+def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingChange]:
     """What waits and what was refused, up to `limit` of each; the oldest first.
 
     Only refused changes are worth reading a long queue to its end: a user has to find their files.
@@ -252,8 +238,17 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
     for number, feed_id, state, reason, since, raw in sorted(waiting + refused):
         store = writer.reader.store(feed_id)
         operation = Change.FromString(raw).operation
-        path = changed_path(tree, store, operation)
-        listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
+        change = control_pb2.PendingChange(
+            number=number,
+            store_id=feed_id,
+            owner=store.owner,
+            path=changed_path(tree, store, operation),
+            change=change_word(operation),
+            state=state,
+            reason=reason,
+            staged_milliseconds=since,
+        )
+        listed.append(change)
     return listed
 
 

@@ -286,21 +286,7 @@ class PathChangeService:
     async def list_pending(
         self, caller: Caller, request: control_pb2.ListPendingRequest
     ) -> control_pb2.ListPendingReply:
-        return control_pb2.ListPendingReply(
-            changes=[
-                control_pb2.PendingChange(
-                    number=change.number,
-                    store_id=change.store_id,
-                    owner=change.owner,
-                    path=change.path,
-                    change=change.change,
-                    state=change.state,
-                    reason=change.reason,
-                    staged_milliseconds=change.since_milliseconds,
-                )
-                for change in await asyncio.to_thread(outbox.pending, self.catalog.writer)
-            ]
-        )
+        return control_pb2.ListPendingReply(changes=await asyncio.to_thread(outbox.pending, self.catalog.writer))
 
     async def discard_pending(
         self, caller: Caller, request: control_pb2.DiscardPendingRequest
