@@ -102,8 +102,6 @@ def test_locks_of_sqlite_outlive_a_reader(written, tmp_path):
 def test_without_a_wal_index_every_question_is_asked(written, monkeypatch):
     monkeypatch.setattr("collective.catalog.database.remembered._OPEN_FILES", written.path.parent / "none")
     reader = RememberingDatabase(written.path)
-    reader.connection()
-    reader.watch_index()
     asked = count_questions(reader, monkeypatch)
     for value in (1, 2):
         put(written, value)

@@ -33,13 +33,11 @@ class RememberingDatabase(Database):
     """Answers are those of SQLite at every moment: all are forgotten with the next commit of any process."""
 
     def __init__(self, path: Path) -> None:
+        """Raises: Misconfigured."""
         super().__init__(path)
-        self._index: WalIndex | None = None
+        self.connection()  # SQLite opens the index
+        self._index = _map_index_header(path)  # without one every question goes to SQLite
         self._answers: tuple[bytes, dict[Any, Any]] = (b"", {})
-
-    def watch_index(self) -> None:
-        """Begin to remember; a connection is open. Without a WAL index every question goes to SQLite."""
-        self._index = WalIndex.of(self.path)
 
     def close(self) -> None:
         self._index = None  # SQLite may cut the file now
@@ -49,7 +47,7 @@ class RememberingDatabase(Database):
         index = self._index
         if index is None or self._read_transactions:  # their answers may be older than the index
             return {}
-        state = index.header()  # before SQLite is asked: an answer may only be newer than its state
+        state = index.raw  # before SQLite is asked: an answer may only be newer than its state
         seen, answers = self._answers
         if seen != state or len(answers) >= MOST_ANSWERS:
             answers = {}
@@ -66,33 +64,22 @@ class RememberingDatabase(Database):
         return found
 
 
-class WalIndex:
-    """The header of one database's WAL index, good for as long as a connection of this process is open."""
-
-    def __init__(self, address: int) -> None:
-        self._header = (ctypes.c_char * HEADER_BYTES).from_address(address)
-
-    @classmethod
-    def of(cls, database: Path) -> WalIndex | None:
-        """Of a database that this process has open; None where it cannot be had. The page stays mapped for as long as
-        the process runs, since another thread may be reading it."""
-        try:
-            wanted = os.stat(f"{database}-shm")
-            opened = next(file for file in _OPEN_FILES.iterdir() if _is(file, wanted))
-            libc = ctypes.CDLL(None, use_errno=True)
-            libc.mmap.restype = ctypes.c_void_p
-            libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
-            address = libc.mmap(None, HEADER_BYTES, _PROT_READ, _MAP_SHARED, int(opened.name), 0)
-        except (OSError, StopIteration, AttributeError):
-            return None
-        if address is None or address == ctypes.c_void_p(-1).value:
-            return None
-        found = cls(address)
-        return found if struct.unpack_from("=I", found.header())[0] == VERSION else None
-
-    def header(self) -> bytes:
-        """The same bytes as before: nothing was committed in between."""
-        return self._header.raw
+def _map_index_header(database: Path) -> ctypes.Array[ctypes.c_char] | None:
+    """The header of the WAL index, good for as long as this process has the database open; None where it cannot be had.
+    The page stays mapped for as long as the process runs, since another thread may be reading it."""
+    try:
+        wanted = os.stat(f"{database}-shm")
+        opened = next(file for file in _OPEN_FILES.iterdir() if _is(file, wanted))
+        libc = ctypes.CDLL(None, use_errno=True)
+        libc.mmap.restype = ctypes.c_void_p
+        libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+        address = libc.mmap(None, HEADER_BYTES, _PROT_READ, _MAP_SHARED, int(opened.name), 0)
+    except (OSError, StopIteration, AttributeError):
+        return None
+    if address is None or address == ctypes.c_void_p(-1).value:
+        return None
+    header = (ctypes.c_char * HEADER_BYTES).from_address(address)
+    return header if struct.unpack_from("=I", header.raw)[0] == VERSION else None
 
 
 def _is(file: Path, wanted: os.stat_result) -> bool:

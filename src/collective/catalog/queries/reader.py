@@ -61,10 +61,7 @@ class Reader:
     @classmethod
     def open(cls, path: Path, own_domain: str) -> Self:
         """Open a database for reading only. Raises: Misconfigured."""
-        database = RememberingDatabase(path)
-        database.connection()
-        database.watch_index()
-        return cls(database, own_domain)
+        return cls(RememberingDatabase(path), own_domain)
 
     def close(self) -> None:
         self.database.close()
