@@ -21,14 +21,14 @@ from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
-from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.core.errors import Conflict, Misconfigured, Refused
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
@@ -50,7 +50,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     for _ in chain([None], _Copying(writer, old, new).all()):
         yield
         if writer.reader.store(new.feed_id).is_deleted:
-            raise Conflict(f"{_text(new.path)} was deleted during its adoption")
+            raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
@@ -77,11 +77,7 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
     it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
     What that member still lacks stays: it may have to come from a former holder. A change at each step."""
     for successor in writer.reader.datastores():
-        if not successor.adopted_whole:
-            continue
-        try:
-            old = writer.reader.store(successor.adopts)
-        except NotFound:
+        if not successor.adopted_whole or (old := writer.reader.find_store(successor.adopts)) is None:
             continue
         if old.is_hidden and successor.readable and writer.reader.could_adopt(successor.owner, old):
             writer.database.move_marks(old.store_number, successor.store_number)  # inodes keep their numbers
@@ -108,7 +104,7 @@ def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
             continue
         if store.is_being_adopted and store.path != store.path_before:
             continue  # given up and deleted
-        shown = _text(store.path_before)
+        shown = path_text(store.path_before)
         if store.owner != writer.own_domain:
             whose = member_identity(store.owner)
             raise Conflict(f"{whose} has adopted it: it is {shown} now", f"ask {whose} for rights in it")
@@ -129,8 +125,8 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     check_datastore_path(path)
     if any(store.path == path for store in writer.reader.own_datastores()):
         raise Conflict(
-            f"{_text(path)} is a DataStore of yours already",
-            f"choose another path for it: collective datastore adopt {quote(_text(old.path))} NEW_PATH",
+            f"{path_text(path)} is a DataStore of yours already",
+            f"choose another path for it: collective datastore adopt {quote(path_text(old.path))} NEW_PATH",
         )
     check_free(writer, path, may_move=True)
     whole = [one for one in _lasting_grants(writer, old, now) if len(one.path) <= len(old.path)]
@@ -146,7 +142,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
 
 
 def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
-    reader, shown, whose = writer.reader, _text(old.path), member_identity(old.owner)
+    reader, shown, whose = writer.reader, path_text(old.path), member_identity(old.owner)
     if old.owner == writer.own_domain:
         raise Refused(f"{shown} is a DataStore of yours")
     if old.owner not in reader.removed_members():
@@ -323,7 +319,3 @@ class _Copying:
 
     def _tree(self) -> int:
         return self.writer.reader.store(self.new.feed_id).store_number
-
-
-def _text(path: bytes) -> str:
-    return path.decode(errors="replace")

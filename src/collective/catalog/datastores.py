@@ -22,7 +22,7 @@ from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
 from collective.catalog.limits import change_limits, inherit_retention, limits_of
-from collective.catalog.models import DataStore, Member
+from collective.catalog.models import DataStore, Member, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.state.validation import check_datastore_path, check_definition, check_grant
@@ -118,7 +118,7 @@ def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
     for store in writer.reader.own_datastores():
         if store.path == path:
             return store
-    raise NotFound(f"there is no DataStore of yours at {_text(path)}")
+    raise NotFound(f"there is no DataStore of yours at {path_text(path)}")
 
 
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
@@ -133,14 +133,14 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         own = [other for other in writer.reader.own_datastores() if other.feed_id != store.feed_id]
         if any(other.path == new_path for other in own):
             raise Conflict(
-                f"{_text(new_path)} is a DataStore of yours already",
-                f"give that one another path first: collective datastore rename {quote(_text(new_path))} NEW_PATH",
+                f"{path_text(new_path)} is a DataStore of yours already",
+                f"give that one another path first: collective datastore rename {quote(path_text(new_path))} NEW_PATH",
             )
         check_free(writer, new_path, may_move=may_move)
         definition = definition_of(writer, store.feed_id)
         definition.path = new_path
         if MADE_AT not in definition.metadata:
-            definition.metadata[MADE_AT] = _text(path)
+            definition.metadata[MADE_AT] = path_text(path)
         moved = replace(store, path=new_path)
         _check_no_invite_opens(writer, store, new_path)
         withdraw_orphaned_grants(writer)  # what lies at the new path
@@ -155,7 +155,7 @@ def _check_no_invite_opens(writer: FeedWriter, store: DataStore, new_path: bytes
     opened = [path for path in below if not path_covers(store.path_before, path)]
     if opened and is_promised(writer, store):
         raise Conflict(
-            f"who joins with an invite to {_text(store.path)} would get rights in {_text(opened[0])} too",
+            f"who joins with an invite to {path_text(store.path)} would get rights in {path_text(opened[0])} too",
             "wait until it is used and confirmed, or revoke it: collective federation invite list",
         )
 
@@ -165,9 +165,11 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
     show elsewhere at this home, unless that was agreed to (`may_move`)."""
     moved = moved_aside(writer, path)
     if moved and not may_move:
-        places = ", ".join(f"{_text(old)} of {member_identity(owner)} as {_text(new)}" for owner, old, new in moved)
+        places = ", ".join(
+            f"{path_text(old)} of {member_identity(owner)} as {path_text(new)}" for owner, old, new in moved
+        )
         raise Conflict(
-            f"{_text(path)} is in use: this home would from then on show {places}",
+            f"{path_text(path)} is in use: this home would from then on show {places}",
             "to have both, add --yes; at other homes nothing moves",
         )
     standing = None
@@ -175,19 +177,19 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
         standing, above = writer.reader.tree.find(path), path
         while standing is None and (above := above.rpartition(b"/")[0]):
             if (node := writer.reader.tree.find(above)) is not None and not node.is_directory:
-                raise Conflict(f"{_text(above)} is a file", "choose another path")
+                raise Conflict(f"{path_text(above)} is a file", "choose another path")
     if standing is None or standing.store_id is None or (moved and standing.number == ROOT_NUMBER):
         return
     store = writer.reader.store(standing.store_id)
     if standing.number == ROOT_NUMBER:
-        raise Conflict(f"{_text(path)} is a DataStore of {member_identity(store.owner)}", "choose another path")
+        raise Conflict(f"{path_text(path)} is a DataStore of {member_identity(store.owner)}", "choose another path")
     hint = "choose another path"
     if store.owner == writer.own_domain:
         hint = "move it away first"
         if standing.is_directory:
-            hint = f"move it away, or make it one: collective datastore create {quote(_text(path))} --from-folder"
+            hint = f"move it away, or make it one: collective datastore create {quote(path_text(path))} --from-folder"
     what = "a folder" if standing.is_directory else "a file"
-    raise Conflict(f"{_text(path)} is {what} of {_text(writer.reader.tree.shown_path(store))} already", hint)
+    raise Conflict(f"{path_text(path)} is {what} of {path_text(writer.reader.tree.shown_path(store))} already", hint)
 
 
 def moved_aside(writer: FeedWriter, path: bytes) -> list[tuple[str, bytes, bytes]]:
@@ -200,10 +202,6 @@ def moved_aside(writer: FeedWriter, path: bytes) -> list[tuple[str, bytes, bytes
         and path_covers(path, store.path)
         and writer.reader.tree.shown_path(store) == store.path
     ]
-
-
-def _text(path: bytes) -> str:
-    return path.decode(errors="replace")
 
 
 def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
@@ -275,9 +273,9 @@ def grant(
         covered, path = [store], store.path
     elif (node := writer.reader.tree.find(path, writer.own_domain)) and node.store_id and node.number != ROOT_NUMBER:
         raise Refused(
-            f"{_text(path)} is a folder with the DataStore {_text(covered[0].path)} in it: no grant counts in both",
-            f"grant in {_text(covered[0].path)} alone, or first make the folder a DataStore:"
-            f" collective datastore create {quote(_text(path))} --from-folder",
+            f"{path_text(path)} is a folder with the DataStore {path_text(covered[0].path)} in it: no grant counts in both",
+            f"grant in {path_text(covered[0].path)} alone, or first make the folder a DataStore:"
+            f" collective datastore create {quote(path_text(path))} --from-folder",
         )
     made = feed_pb2.Grant(
         id=os.urandom(16),
@@ -327,15 +325,15 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
     """The DataStore that a folder lies in, and the folder as a grant names it."""
     inside = [store for store in live_datastores(writer) if path_covers(store.path, path)]
     if not inside:
-        raise NotFound(f"there is no DataStore of yours at or below {_text(path)}")
+        raise NotFound(f"there is no DataStore of yours at or below {path_text(path)}")
     store = max(inside, key=lambda one: len(one.path))
     if feed_pb2.READ in rights:
         raise Refused(
-            f"{_text(path)} is a folder inside {_text(store.path)}",
+            f"{path_text(path)} is a folder inside {path_text(store.path)}",
             "READ is given per DataStore; make a DataStore of the folder, or grant the whole",
         )
     if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
-        raise Refused(f"{_text(path)} is no folder")
+        raise Refused(f"{path_text(path)} is no folder")
     return store, encrypt_sub_path(writer.reader.current_key(store), store.feed_id, path[len(store.path) :].strip(b"/"))
 
 
@@ -351,11 +349,9 @@ def maintain(writer: FeedWriter, now: float) -> bool:
             changed = writer.applier.open_waiting(store.feed_id) > 0 or changed
             if store.owner == writer.own_domain and not writer.is_unverified(store.feed_id):
                 changed = _maintain_own(writer, store, now) or changed
-        if writer.own_is_admitted() and not writer.own_feed_is_unverified():
-            wraps = store_keys.missing_wraps(writer, now)
-            if wraps:
-                writer.publish(*wraps)
-                changed = True
+        if writer.may_publish() and (wraps := store_keys.missing_wraps(writer, now)):
+            writer.publish(*wraps)
+            changed = True
     return changed
 
 

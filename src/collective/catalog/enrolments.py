@@ -33,8 +33,7 @@ def use_enrolment(writer: FeedWriter, id_: bytes, public_key: bytes, now_millise
     with writer.database.change():
         found = find_enrolment(writer.reader, id_)
         assert found is not None
-        key = writer.database.value("SELECT public_key FROM enrolments WHERE id = ?", id_)
-        if key == public_key:
+        if writer.database.value("SELECT public_key FROM enrolments WHERE id = ?", id_) == public_key:
             return
         if (state := found.state(now_milliseconds)) != "open":
             raise Refused(f"this code {'has expired' if state == 'expired' else 'is used up'}", "make a new one")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import stat
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain
@@ -192,8 +192,7 @@ class FileCounts:
         with self._asking:
             if not self._watches:
                 self._watch()
-            row = self._database.row("SELECT tree FROM feeds WHERE feed_id = ?", store_id)
-            tree = row[0] if row is not None else 0
+            tree = self._database.value("SELECT tree FROM feeds WHERE feed_id = ?", store_id) or 0
             with self._marks_lock:
                 for owner, part in self._changing.copy():  # readers see a commit before `_committed` is called
                     self._touched[owner].add(part)
@@ -226,11 +225,10 @@ class FileCounts:
     # ------------------------------------------------------------ what changed
 
     def _watch(self) -> None:
-        functions: dict[str, tuple[int, Callable[..., None]]] = {
-            "count_version": (2, self._note_version),
-            "count_inode": (3, self._note_inode),
-        }
-        self._database.watch(functions, _TRIGGERS, self._committed, self._changing.clear)
+        with self._database.lock:
+            self._database.add_triggers(_TRIGGERS, count_version=self._note_version, count_inode=self._note_inode)
+            self._database.after_commit.insert(0, self._committed)
+            self._database.after_rollback.append(self._changing.clear)
         self._watches = True
 
     def _note_version(self, owner: bytes | int, version_id: bytes) -> None:

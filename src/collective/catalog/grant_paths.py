@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -114,7 +115,6 @@ def _copies_below(grant: feed_pb2.Grant, stores: Sequence[DataStore]) -> Iterato
 
 
 def _copy_for(grant: feed_pb2.Grant, store: DataStore, id_: bytes = b"") -> feed_pb2.Grant:
-    copy = feed_pb2.Grant()
-    copy.CopyFrom(grant)
+    copy = deepcopy(grant)
     copy.id, copy.path, copy.feed_id = id_ or os.urandom(GRANT_ID_BYTES), store.path, store.feed_id
     return copy

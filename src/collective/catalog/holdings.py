@@ -94,7 +94,7 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
     After an epoch of the own feed opened, or where versions were not stated by name yet, everything held is compared
     with the statements.
     """
-    if not writer.own_is_admitted() or writer.own_feed_is_unverified():
+    if not writer.may_publish():
         return False
     ((epoch,),) = writer.database.rows("SELECT epoch_number FROM feeds WHERE feed_id = ?", writer.own_member_feed())
     compared = writer.database.meta("statements_compared")

@@ -203,6 +203,11 @@ class MissingCopy:
     version_id: bytes
 
 
+def path_text(path: bytes) -> str:
+    """For messages."""
+    return path.decode(errors="replace")
+
+
 def folder_entries(
     page_of: Callable[[int, bytes], Sequence[tuple[bytes, Node]]], ino: int
 ) -> Iterator[tuple[bytes, Node]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Container, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
 from itertools import product
@@ -95,8 +96,7 @@ def revoke(
 
 
 def _with_rights(grant: feed_pb2.Grant, id_: bytes, rights: Container[int]) -> feed_pb2.Grant:
-    copy = feed_pb2.Grant()
-    copy.CopyFrom(grant)
+    copy = deepcopy(grant)
     copy.id, copy.rights[:] = id_, [right for right in grant.rights if right in rights]
     return copy
 
@@ -145,7 +145,7 @@ def check_may_share(
 
 def maintain_grants(writer: FeedWriter, now: float) -> bool:
     """Give what invites promised, withdraw what lost its DataStore or its giver; whether there was anything."""
-    if not writer.own_is_admitted() or writer.own_feed_is_unverified():
+    if not writer.may_publish():
         return False
     return any([give_promised(writer), withdraw_orphaned_grants(writer), _withdraw_lapsed_shares(writer, now)])
 

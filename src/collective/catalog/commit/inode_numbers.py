@@ -89,7 +89,7 @@ def add_numbers(writer: FeedWriter, store_id: bytes, numbers: range) -> None:
 
 def stock_count(writer: FeedWriter, store_id: bytes) -> int:
     """Numbers in stock."""
-    return writer.database.value("SELECT coalesce(sum(count), 0) FROM number_stock WHERE feed_id = ?", store_id) or 0
+    return writer.database.value("SELECT coalesce(sum(count), 0) FROM number_stock WHERE feed_id = ?", store_id)
 
 
 def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | None:

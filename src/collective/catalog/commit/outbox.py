@@ -38,6 +38,7 @@ Change = submit_pb2.StagedOperation
 MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
 PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
+MAX_BATCH_BYTES = 4 * MIB  # of the changes that are sent with one call
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
 _REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
@@ -162,7 +163,7 @@ def awaits_entry(writer: FeedWriter, store_id: bytes) -> bool:
     return writer.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1", store_id, DONE)
 
 
-def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_bytes: int = 4 * MIB) -> list[QueuedRow]:
+def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[QueuedRow]:
     """The next changes to be sent, in order, complete with their pages; at least one when there is any."""
     rows = writer.database.rows(
         "SELECT number, size_bytes, operation FROM staged WHERE feed_id = ? AND state = ? ORDER BY number LIMIT ?",
@@ -170,7 +171,7 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_byte
         WAITING,
         limit,
     )
-    fitting = next(by_size(rows, itemgetter(1), max_bytes), [])
+    fitting = next(by_size(rows, itemgetter(1), MAX_BATCH_BYTES), [])
     batch = [QueuedRow(number, Change.FromString(raw)) for number, _, raw in fitting]
     versions = [row.change for row in batch if row.change.HasField("layout")]
     names = [name for one in versions for name in (*one.layout.pages, *one.layout.key_pages)]

@@ -20,7 +20,7 @@ import os
 import secrets
 import sqlite3
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -164,7 +164,7 @@ class Database:
         """The first value of every row."""
         return [row[0] for row in self.rows(query, *values)]
 
-    def rows_in(self, query: str, *values: object, ids: Sequence[bytes]) -> list[tuple[Any, ...]]:
+    def rows_in(self, query: str, *values: object, ids: Sequence[bytes | int]) -> list[tuple[Any, ...]]:
         """The rows of a query whose last condition is `IN ({})`, for any number of ids."""
         rows = []
         for start in range(0, len(ids), IDS_PER_QUERY):
@@ -246,23 +246,14 @@ class Database:
         query = "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)"
         self.execute(query, f" {tree} ", f" {new_tree} ")
 
-    def watch(
-        self,
-        functions: Mapping[str, tuple[int, Callable[..., None]]],
-        triggers: str,
-        committed: Callable[[], None],
-        rolled_back: Callable[[], None],
-    ) -> None:
-        """Have functions (SQL name -> number of arguments, function) called by temporary triggers with every change."""
+    def add_triggers(self, script: str, **functions: Callable[..., None]) -> None:
+        """Create temporary triggers, which may call these functions. Under `lock`, outside a change."""
         if self._writing is None:
             raise Misconfigured(f"{self.path} was opened for reading only")
-        with self.lock:
-            assert not self._writing.in_transaction
-            for name, (count, function) in functions.items():
-                self._writing.create_function(name, count, function)
-            self._writing.executescript(triggers)
-            self.after_commit.insert(0, committed)
-            self.after_rollback.append(rolled_back)
+        assert not self._writing.in_transaction
+        for name, function in functions.items():
+            self._writing.create_function(name, -1, function)
+        self._writing.executescript(script)
 
 
 def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connection:

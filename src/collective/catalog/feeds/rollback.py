@@ -15,7 +15,7 @@ from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state import stores as applying
 from collective.catalog.state.epochs import keep_abandoned
-from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
+from collective.catalog.state.snapshot_blocks import load_public, stored_head
 from collective.core.errors import Conflict
 
 
@@ -108,8 +108,7 @@ def _rebuild(applier: EntryApplier, feed: Feed) -> None:
     database, head = applier.database, FeedState()
     if feed.dropped_seq:
         load_public(applier.reader, feed.id, feed.feed_id, feed.dropped_seq)
-        first = next(stored_blocks(database.connection(), feed.feed_id, feed.dropped_seq, encrypted=False))
-        head = FeedState.at_base(read_head(first, feed.feed_id, encrypted=False))
+        head = FeedState.at_base(stored_head(database, feed.feed_id, feed.dropped_seq))
     for entry in applying.stored_entries(database, feed.id, feed.dropped_seq):
         head = FeedState.after(entry)
         applier.change_tables(entry, feed.kind, feed.owner, feed.id)

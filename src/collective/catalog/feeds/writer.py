@@ -177,6 +177,10 @@ class FeedWriter:
             return bool(unverified_feeds)
         return not self.own_is_admitted() or self.own_member_feed() in unverified_feeds
 
+    def may_publish(self) -> bool:
+        """Whether this home is a member and signs on its member feed."""
+        return self.own_is_admitted() and not self.own_feed_is_unverified()
+
     def is_own(self, feed_id: bytes) -> bool:
         """Whether this home writes a feed that is here."""
         feed = self.reader.feed(feed_id)
@@ -359,9 +363,7 @@ class FeedWriter:
                     "find the second copy of this home and stop it",
                 )
             if previous is None:
-                previous = feed.head.position() if feed else feed_pb2.Position()
-                if not previous.seq:
-                    previous = feed_pb2.Position(epoch_number=1, epoch_id=os.urandom(16))
+                previous = feed.head.position() if feed else feed_pb2.Position(epoch_number=1, epoch_id=os.urandom(16))
             clock = self.database.meta("lamport") or 0
             lamport = max(clock, feed.head.lamport if feed else 0)  # that of an older version's entry may lie far on
             entry = build_entry(

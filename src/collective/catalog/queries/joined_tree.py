@@ -225,13 +225,11 @@ class JoinedTree:
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
         """The node at a path of the joined tree, or of one owner's DataStores. Raises: NotFound, Refused."""
-        node = self.root()
-        names = [name for name in path.split(b"/") if name]
+        node, rest = self.root(), path
         if owner is not None:
             store, rest = self.datastore_at(path, owner)
             node = self.get(located(store, ROOT_NUMBER))
-            names = [name for name in rest.split(b"/") if name]
-        for name in names:
+        for name in filter(None, rest.split(b"/")):
             if not node.is_directory:
                 raise NotFound(f"there is no {path.decode(errors='replace')}")
             try:

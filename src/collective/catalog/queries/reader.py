@@ -19,7 +19,7 @@ from cryptography import x509
 from collective.catalog.database.connection import Database
 from collective.catalog.database.remembered import RememberingDatabase
 from collective.catalog.entries.chain_rules import Feed, FeedState
-from collective.catalog.entries.entry import decrypt_sub_path, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decode, decrypt_part, decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import Verdict, counts_in, judge
@@ -209,12 +209,11 @@ class Reader:
             if store.is_being_adopted and store.owner != self.own_domain:
                 stores[at] = replace(store, is_hidden=True)
         for adopted in [store for store in stores if store.adopted_whole and store.readable]:
-            place = next((at for at, store in enumerate(stores) if store.feed_id == adopted.adopts), None)
-            if place is not None and self.could_adopt(adopted.owner, stores[place]):
-                replaced = replace(stores[place], is_hidden=True)
-                rest = [store for store in stores if store is not adopted and store.feed_id != adopted.adopts]
-                before = sum(store is not adopted for store in stores[:place])
-                stores = [*rest[:before], adopted, *rest[before:], replaced]
+            old = next((store for store in stores if store.feed_id == adopted.adopts), None)
+            if old and self.could_adopt(adopted.owner, old):
+                stores.remove(adopted)
+                stores[stores.index(old)] = adopted
+                stores.append(replace(old, is_hidden=True))
         return stores
 
     def could_adopt(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:
@@ -228,10 +227,12 @@ class Reader:
         whole = [grant for grant in self.grants_of(store.owner) if not grant.sealed_sub_path]
         return self.judge(whole, subject, right, store, now=0.0).allowed
 
+    def find_store(self, store_id: bytes) -> DataStore | None:
+        return self.stores_at(self.counters().joined).get(store_id)
+
     def store(self, store_id: bytes) -> DataStore:
         """Raises: NotFound."""
-        store = self.stores_at(self.counters().joined).get(store_id)
-        if store is None:
+        if (store := self.find_store(store_id)) is None:
             raise NotFound("there is no such DataStore here")
         return store
 
@@ -299,11 +300,8 @@ class Reader:
 
     def federation_domain(self) -> str:
         """As the certificates of all members name it; "" before one is known."""
-        if not self._federation_domain:
-            row = self.database.row("SELECT ca FROM members LIMIT 1")
-            if row is not None:
-                authority = _read_certificate(row[0])
-                self._federation_domain = read_text_extension(authority, OID_FEDERATION_DOMAIN)
+        if not self._federation_domain and (authority := self.database.value("SELECT ca FROM members LIMIT 1")):
+            self._federation_domain = read_text_extension(_read_certificate(authority), OID_FEDERATION_DOMAIN)
         return self._federation_domain
 
     def may_read(self, domain: str, store_id: bytes, now: float) -> bool:
@@ -329,6 +327,18 @@ class Reader:
     def store_key(self, key_name: bytes) -> bytes | None:
         """A DataStore key by its name, None when this home does not hold it."""
         return self.database.value("SELECT key FROM keys WHERE name = ?", key_name)
+
+    def decrypted(self, entry: ParsedEntry) -> feed_pb2.StoreSealed | None:
+        """The encrypted part of a store's entry; None while its key is missing. A broken one is empty, since it never
+        changed anything."""
+        if not entry.encrypted_part:
+            return feed_pb2.StoreSealed()
+        if (key := self.store_key(entry.header.key_name)) is None:
+            return None
+        try:
+            return decode(feed_pb2.StoreSealed, decrypt_part(entry, key))
+        except Corrupt:
+            return feed_pb2.StoreSealed()
 
     def current_key(self, store: DataStore) -> bytes:
         """The key for what is written into a DataStore now. Raises: Misconfigured."""
@@ -429,12 +439,8 @@ class Reader:
 
     def is_public_snapshot_for(self, member_domain: str, store_id: bytes, version_id: bytes) -> bool:
         """Whether a version is the public part of a snapshot, and the member hosts that DataStore."""
-        row = self.database.row(
-            "SELECT 1 FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ? AND s.public_version = ?",
-            store_id,
-            version_id,
-        )
-        return row is not None and member_domain in self.store(store_id).hosts
+        query = "SELECT 1 FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ? AND s.public_version = ?"
+        return self.database.has(query, store_id, version_id) and member_domain in self.store(store_id).hosts
 
     # ------------------------------------------------------------ versions and holders
 
@@ -563,9 +569,9 @@ class Reader:
             store_id,
             version_id,
         )
-        stores = self.stores_at(self.counters().joined)
-        old = stores.get(stores[store_id].adopts) if store_id in stores else None
-        if old and not self.holders(store_id, version_id) and self.could_adopt(stores[store_id].owner, old):
+        store = self.find_store(store_id)
+        old = self.find_store(store.adopts) if store else None
+        if store and old and not self.holders(store_id, version_id) and self.could_adopt(store.owner, old):
             found += self.holders(old.feed_id, version_id) + self.partial_holders(old.feed_id, version_id)
         return list(dict.fromkeys(found))
 

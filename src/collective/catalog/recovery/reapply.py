@@ -17,16 +17,14 @@ from itertools import groupby
 from typing import Any, TypeVar
 
 from google.protobuf.json_format import MessageToDict, ParseDict
-from google.protobuf.message import DecodeError
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
-from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_body, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.returned_datastores import without_losses
 from collective.catalog.tree.operations import MAX_NUMBER
-from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2
 
 ENTRIES_PER_ROUND = 64  # a round is one change: the writer thread is free in between
@@ -82,18 +80,9 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
 
 
 def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.StorePublic, now: float) -> bool:
-    store = next((one for one in writer.reader.datastores() if one.feed_id == entry.header.feed_id), None)
-    if store is None or not store.readable:
+    store, encrypted = writer.reader.find_store(entry.header.feed_id), writer.reader.decrypted(entry)
+    if store is None or not store.readable or encrypted is None:
         return False
-    encrypted = feed_pb2.StoreSealed()
-    if entry.encrypted_part:
-        key = writer.reader.store_key(entry.header.key_name)
-        if key is None:
-            return False
-        try:
-            encrypted.ParseFromString(decrypt_part(entry, key))
-        except (Corrupt, DecodeError):
-            return True  # it never changed anything
     operations = [
         op for op in encrypted.operations if not op.HasField("forget") and not writer.reader.is_applied(op.id)
     ]
@@ -193,30 +182,22 @@ def _apply_difference(settings: Settings, before: Settings, after: Settings) -> 
 
 def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Subject | None:
     """What an operation decides, when the last one about it counts."""
-    if isinstance(operation, feed_pb2.RootOperation):
-        match operation.WhichOneof("change"):
-            case "admit_member":
-                return "member", operation.admit_member.member_domain.encode()
-            case "remove_member":
-                return "member", operation.remove_member.member_domain.encode()
-            case "deputy":
-                return "deputy", operation.deputy.member_domain.encode()
-            case "successor_root":
-                return "successor_root", b""
+    if (kind := operation.WhichOneof("change")) is None:
         return None
-    match operation.WhichOneof("change"):
+    change = getattr(operation, kind)
+    match kind:
+        case "admit_member" | "remove_member":
+            return "member", change.member_domain.encode()
+        case "deputy" | "recovery_notice":
+            return kind, change.member_domain.encode()
+        case "successor_root" | "key_backup":
+            return kind, b""
         case "datastore":
-            return "datastore", operation.datastore.feed_id
-        case "grant":
-            return "grant", operation.grant.id
+            return kind, change.feed_id
+        case "grant" | "invite":
+            return kind, change.id
         case "grant_withdrawal":
-            return "grant", operation.grant_withdrawal.grant_id
-        case "invite":
-            return "invite", operation.invite.id
-        case "key_backup":
-            return "key_backup", b""
-        case "recovery_notice":
-            return "recovery_notice", operation.recovery_notice.member_domain.encode()
+            return "grant", change.grant_id
     return None
 
 

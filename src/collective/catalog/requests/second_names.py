@@ -8,12 +8,12 @@ from __future__ import annotations
 import stat
 from collections.abc import Generator, Iterator, Set
 
-from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.errors import Conflict, NotFound
 from collective.wire import feed_pb2
 
 PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
@@ -150,9 +150,5 @@ def _operations(plan: Planner, seq: int) -> list[feed_pb2.TreeOperation] | None:
     query = f"SELECT e.entry {_ENTRIES} AND e.seq = ?"
     if (raw := plan.writer.database.value(query, plan.store.feed_id, seq)) is None:
         return None
-    entry = parse_entry(raw)
-    key = plan.writer.reader.store_key(entry.header.key_name)
-    try:
-        return list(decode(feed_pb2.StoreSealed, decrypt_part(entry, key)).operations) if key else []
-    except Corrupt:
-        return []  # it never changed anything
+    encrypted = plan.writer.reader.decrypted(parse_entry(raw))
+    return list(encrypted.operations) if encrypted is not None else []

@@ -22,7 +22,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     """Newest first, the current one at the top. Raises: NotFound when nothing ever stood there."""
     store, names = locate(writer, path, owner)
     node = writer.reader.tree.find(path, owner or None)
-    found = _of_current(writer, store, node) if node is not None and stat.S_ISREG(node.mode) else []
+    found = [_current(writer, store, node)] if node is not None and stat.S_ISREG(node.mode) else []
     for inode in _inodes_at(writer, store, names, node):
         rows = writer.database.rows(
             "SELECT change, size_bytes, mtime_ns, replaced_ns, actor, removed, CASE WHEN removed THEN content END"
@@ -58,7 +58,7 @@ def _was_file(content: bytes | None) -> bool:
     return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
 
 
-def _of_current(writer: FeedWriter, store: DataStore, node: Node) -> list[control_pb2.FileVersion]:
+def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.FileVersion:
     row = writer.database.row(
         "SELECT content_change, content_actor, version_id, mtime_ns FROM inodes WHERE store = ? AND number = ?",
         store.store_number,
@@ -67,7 +67,7 @@ def _of_current(writer: FeedWriter, store: DataStore, node: Node) -> list[contro
     current = control_pb2.FileVersion(size_bytes=node.size_bytes, mtime_nanoseconds=node.mtime_ns, current=True)
     if row is not None and (row[2], row[3]) == (node.version_id, node.mtime_ns):
         current.seq, current.actor = row[0], row[1]
-    return [current]  # without a name while it is only queued here
+    return current  # without a name while it is only queued here
 
 
 def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: Node | None) -> list[int]:
@@ -119,15 +119,10 @@ def _content(
             f"see them: collective versions {quote(shown_path(request.path, request.owner))}",
         )
     inodes = _inodes_at(writer, store, names, writer.reader.tree.find(request.path, request.owner or None))
-    marks = ", ".join("?" * len(inodes))
-    row = writer.database.row(
-        f"SELECT content, mtime_ns, inode FROM history WHERE store = ? AND change = ? AND inode IN ({marks})",
-        store.store_number,
-        wanted[0].seq,
-        *inodes,
-    )
-    if row is None:
+    query = "SELECT content, mtime_ns, inode FROM history WHERE store = ? AND change = ? AND inode IN ({})"
+    if not (rows := writer.database.rows_in(query, store.store_number, wanted[0].seq, ids=inodes)):
         raise NotFound(f"{shown_path(request.path)} has no such earlier version")
-    content = feed_pb2.Content.FromString(row[0]) if row[0] is not None else feed_pb2.Content()
+    stored, mtime_ns, inode = rows[0]
+    content = feed_pb2.Content.FromString(stored or b"")
     content.ClearField("removed")
-    return content, row[1], row[2]
+    return content, mtime_ns, inode

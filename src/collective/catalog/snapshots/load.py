@@ -8,9 +8,9 @@ from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
-from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
+from collective.catalog.state.snapshot_blocks import load_public, stored_head
 from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head, stored_entries
-from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.errors import Conflict, Corrupt
 from collective.wire import feed_pb2
 
 
@@ -43,10 +43,7 @@ def start_from(
 def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree: int, opened_seq: int) -> None:
     database = writer.database
     feed = writer.reader.feed(store_id)
-    first = next(stored_blocks(database.connection(), store_id, base_seq, encrypted=False), None)
-    if first is None:
-        raise NotFound("that snapshot is not here")
-    head = read_head(first, store_id, encrypted=False)
+    head = stored_head(database, store_id, base_seq)
     if head.base.seq != base_seq:
         raise Corrupt("a snapshot has another base than the entry that names it")
     if not can_start_from(writer, store_id, head.base):
@@ -55,7 +52,7 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
     set_head(database, number, FeedState.at_base(head))
     database.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", base_seq, number)
     load_public(writer.reader, number, store_id, base_seq)
-    shadow_tree.show(writer.database, number, tree, opened_seq)
+    shadow_tree.show(database, number, tree, opened_seq)
     on_chain = {epoch.id: epoch.last_seq for epoch in epochs_of(writer.reader, store_id)}
     for entry in stored_entries(database, number):
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):

@@ -68,7 +68,7 @@ def load_tree(database: Database, store_id: bytes, base_seq: int, tree: int) -> 
         if len(blocks) < BLOCKS_PER_SLICE:
             break
         yield
-    yield from check_tree(database.connection, tree)
+    yield from check_tree(database, tree)
 
 
 def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iterator[None]:

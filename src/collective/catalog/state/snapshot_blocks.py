@@ -11,7 +11,7 @@ refused.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -27,7 +27,7 @@ from collective.catalog.state.epochs import epochs_of
 from collective.catalog.state.members import cut_statements
 from collective.catalog.state.validation import check_layout
 from collective.catalog.tree.operations import MAX_NUMBER, MAX_XATTR_BYTES, ROOT_NUMBER
-from collective.core.errors import Corrupt, Misconfigured, Refused
+from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
 from collective.wire import feed_pb2
 
 FORMAT = 1
@@ -208,41 +208,39 @@ def _check_messages(column: str, values: Iterable[object]) -> None:
 
 # what the rules of catalog/tree/operations never let into a tree
 _IMPOSSIBLE = {
-    "a name that no folder can hold": "links WHERE store = :tree AND (length(name) NOT BETWEEN 1 AND 255"
+    "a name that no folder can hold": "links WHERE store = ? AND (length(name) NOT BETWEEN 1 AND 255"
     " OR instr(name, x'2f') OR instr(name, x'00') OR name IN (x'2e', x'2e2e'))",
-    "an inode that no file can have": "inodes WHERE store = :tree AND (number NOT BETWEEN :root AND :highest"
+    "an inode that no file can have": "inodes WHERE store = ? AND"
+    f" (number NOT BETWEEN {ROOT_NUMBER} AND {MAX_NUMBER - 1}"
     " OR (mode & 61440) NOT IN (4096, 8192, 16384, 24576, 32768, 40960, 49152) OR mode > 4294967295"
     " OR max(uid, gid, link_count) > 4294967295 OR size_bytes > 1 << 62"
-    " OR (number = :root AND (mode & 61440) <> 16384))",
-    "an extended attribute that no file can have": "xattrs WHERE store = :tree AND"
-    " (length(name) NOT BETWEEN 1 AND 255 OR length(value) > :xattr)",
-    "inode numbers given out that there are not": "store_numbers WHERE store = :tree AND"
-    " next_number NOT BETWEEN :root AND :highest + 1",
+    f" OR (number = {ROOT_NUMBER} AND (mode & 61440) <> 16384))",
+    "an extended attribute that no file can have": "xattrs WHERE store = ? AND"
+    f" (length(name) NOT BETWEEN 1 AND 255 OR length(value) > {MAX_XATTR_BYTES})",
+    "inode numbers given out that there are not": "store_numbers WHERE store = ? AND"
+    f" next_number NOT BETWEEN {ROOT_NUMBER} AND {MAX_NUMBER}",
 }
 
 
-def check_tree(sql: Callable[[], sqlite3.Connection], tree: int) -> Iterator[None]:
+def check_tree(database: Database, tree: int) -> Iterator[None]:
     """Rows are such as entries make, and every name leads somewhere and is reached from the root; a slice at a time.
 
     Raises: Corrupt.
     """
-    limits = {"tree": tree, "root": ROOT_NUMBER, "highest": MAX_NUMBER - 1, "xattr": MAX_XATTR_BYTES}
     for what, rows in _IMPOSSIBLE.items():
-        if sql().execute(f"SELECT 1 FROM {rows} LIMIT 1", limits).fetchone() is not None:
+        if database.has(f"SELECT 1 FROM {rows} LIMIT 1", tree):
             raise Corrupt(f"a snapshot's tree has {what}")
         yield
-    if sql().execute("SELECT 1 FROM inodes WHERE store = :tree AND number = :root", limits).fetchone() is None:
+    if not database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, ROOT_NUMBER):
         raise Corrupt("a snapshot's tree has no root")
-    (left,) = sql().execute("SELECT count(*) FROM links WHERE store = ?", (tree,)).fetchone()
+    left = database.value("SELECT count(*) FROM links WHERE store = ?", tree)
     waiting, seen, looked = [ROOT_NUMBER], {ROOT_NUMBER}, 0
     while waiting:
         # CROSS JOIN keeps SQLite to this order: a look at every name once, not at every inode for each folder
-        key = {"tree": tree, "parent": waiting.pop()}
-        children = " FROM links l CROSS JOIN inodes i ON i.store = l.store AND i.number = l.inode"
-        here = " WHERE l.store = :tree AND l.parent = :parent"
-        (count,) = sql().execute(f"SELECT count(*){children}{here}", key).fetchone()
-        folders = sql().execute(f"SELECT l.inode{children}{here} AND (i.mode & 61440) = 16384", key).fetchall()
-        fresh = {number for (number,) in folders} - seen
+        children = "FROM links l CROSS JOIN inodes i ON i.store = l.store AND i.number = l.inode"
+        here, key = "WHERE l.store = ? AND l.parent = ?", (tree, waiting.pop())
+        count = database.value(f"SELECT count(*) {children} {here}", *key)
+        fresh = set(database.column(f"SELECT l.inode {children} {here} AND (i.mode & 61440) = 16384", *key)) - seen
         waiting.extend(fresh)
         seen |= fresh
         left -= count
@@ -296,6 +294,14 @@ def blocks_here(database: Database, store_id: bytes, base_seq: int, *, encrypted
     """The same, read on a connection of their own: by any thread, for as long as it takes."""
     with closing(open_for_reading(database.path)) as reading:
         yield from stored_blocks(reading, store_id, base_seq, encrypted=encrypted)
+
+
+def stored_head(database: Database, store_id: bytes, base_seq: int) -> feed_pb2.SnapshotHead:
+    """Of a public part; inside a change. Raises: NotFound, and as `read_head`."""
+    first = next(stored_blocks(database.connection(), store_id, base_seq, encrypted=False), None)
+    if first is None:
+        raise NotFound("that snapshot is not here")
+    return read_head(first, store_id, encrypted=False)
 
 
 def load_public(reader: Reader, number: int, store_id: bytes, base_seq: int) -> None:
