@@ -273,7 +273,8 @@ def grant(
         covered, path = [store], store.path
     elif (node := writer.reader.tree.find(path, writer.own_domain)) and node.store_id and node.number != ROOT_NUMBER:
         raise Refused(
-            f"{path_text(path)} is a folder with the DataStore {path_text(covered[0].path)} in it: no grant counts in both",
+            f"{path_text(path)} is a folder with the DataStore {path_text(covered[0].path)} in it:"
+            " no grant counts in both",
             f"grant in {path_text(covered[0].path)} alone, or first make the folder a DataStore:"
             f" collective datastore create {quote(path_text(path))} --from-folder",
         )

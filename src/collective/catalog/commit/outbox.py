@@ -106,7 +106,7 @@ def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], no
         key = one.operation.id.writer, one.operation.id.random
         if key[0] != writer.own_domain or len(key[1]) != ID_BYTES:
             raise Refused("a change without an id of this home cannot be queued")
-        if known := writer.database.rows(_NUMBER_OF, *key):
+        if known := connection.execute(_NUMBER_OF, key).fetchall():
             numbers.append(known[0][0])
             continue
         layout = one.layout if one.HasField("layout") else None
@@ -324,10 +324,10 @@ def retry_refused(writer: FeedWriter) -> int:
     refused content was discarded is dropped: it would replace a file by an empty one.
     """
     database = writer.database
-    with database.change():
+    with database.change() as connection:
         written, emptied = set(), []
         query = "SELECT number, feed_id, reason, operation FROM staged WHERE state = ? ORDER BY number"
-        for number, store_id, reason, raw in database.connection().execute(query, (REFUSED,)):
+        for number, store_id, reason, raw in connection.execute(query, (REFUSED,)):
             operation = Change.FromString(raw).operation
             written.add((store_id, operation.set_content.inode))
             if reason.startswith(NOT_WRITTEN) and (store_id, operation.rename.inode) not in written:

@@ -17,14 +17,14 @@ def drop_entries(writer: FeedWriter, store_id: bytes, base_seq: int) -> None:
 
     The caller knows they may go. Raises: Conflict, NotFound.
     """
-    with writer.database.change():
+    with writer.database.change() as connection:
         feed = writer.reader.feed(store_id)
         if feed is None or feed.head.seq < base_seq:
             raise Conflict("the feed has not reached that snapshot's base here")
         for encrypted in (False, True):
             if encrypted and not feed.opened_seq:
                 continue  # a host that never opened anything needs the public part alone
-            if next(stored_blocks(writer.database.connection(), store_id, base_seq, encrypted=encrypted), None) is None:
+            if next(stored_blocks(connection, store_id, base_seq, encrypted=encrypted), None) is None:
                 raise NotFound("the snapshot that would stand for the entries is not here")
         writer.database.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", base_seq, feed.id)
 

@@ -54,8 +54,8 @@ def forget_unusable(database: Database, own: str) -> None:
 
 def _is_proven(database: Database, domain: str, definition: feed_pb2.DataStoreDefinition) -> bool:
     """Whether the id is made of the member feed of the one who defines it."""
-    member = database.value("SELECT feed_id FROM members WHERE domain = ?", domain)
-    return bool(member and definition.id_salt) and store_feed_id(member, definition.id_salt) == definition.feed_id
+    feed_id = database.value("SELECT feed_id FROM members WHERE domain = ?", domain)
+    return bool(feed_id and definition.id_salt) and store_feed_id(feed_id, definition.id_salt) == definition.feed_id
 
 
 def _is_missed_here(database: Database, feed_id: bytes) -> bool:

@@ -178,9 +178,7 @@ def _define(database: Database, domain: str, change: feed_pb2.DataStoreDefinitio
     before = database.row("SELECT definition FROM datastores WHERE feed_id = ?", change.feed_id)
     if before is not None and feed_pb2.DataStoreDefinition.FromString(before[0]).key_name != change.key_name:
         # a new key is made when a member lost READ: tickets of before are void, here as at the owner's
-        database.execute(
-            "INSERT INTO meta VALUES ('policy_epoch', 2) ON CONFLICT (key) DO UPDATE SET value = value + 1"
-        )
+        database.set_meta("policy_epoch", (database.meta("policy_epoch") or 1) + 1)
     values = change.feed_id, domain, change.path, lamport, change.SerializeToString()
     database.execute(
         "INSERT INTO datastores VALUES (?, ?, ?, ?, ?)"

@@ -92,11 +92,11 @@ class InodeTables:
 
     def write(self) -> None:
         """Store what the operations changed."""
-        with self._database.change():
+        with self._database.change() as connection:  # a removal is five groups: no nested change for each
             for statement, alike in groupby(self._statements, itemgetter(0)):
-                self._database.execute_many(statement, map(itemgetter(1), alike))
+                connection.executemany(statement, map(itemgetter(1), alike))
             for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
-                self._database.execute_many(statement, [(self._store, *_values(row)) for row in rows.values()])
+                connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
 
     def changed_inodes(self) -> set[int]:
         """Those that the operations made, changed or removed."""
