@@ -40,7 +40,7 @@ def pin(writer: FeedWriter, node: Node) -> None:
     writer.database.set_meta(_key(writer, node), 1)
     for store in writer.reader.datastores():
         is_inside = path is not None and store.path != path and path_covers(path, store.path)
-        if is_inside and store.owner == outer.owner and store.readable and not store.is_deleted:
+        if is_inside and store.owner == outer.owner and store.readable and not (store.is_deleted or store.is_hidden):
             writer.database.set_meta(f"{_KEY}{store.store_number} {ROOT_NUMBER}", 1)
 
 
