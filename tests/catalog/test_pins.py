@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from support.catalogs import FEDERATION, TestFederation, put_versions
 
 from collective.catalog import datastores, holdings
@@ -49,3 +50,23 @@ def test_a_pin_covers_the_datastores_of_its_owner_inside_the_folder(federation: 
     federation.sync()
     pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
     assert {one.path for one in pinned(bob.writer)} == {b"/media", b"/media/kids"}
+
+
+@pytest.mark.parametrize(
+    ("paths", "left"),
+    [
+        ([b"/media"], set()),
+        ([b"/media/kids/old", b"/media"], {b"/media/kids/old"}),
+        ([b"/media", b"/media/kids"], {b"/media/kids", b"/media/kids/old"}),
+    ],
+)
+def test_unpinning_a_folder_leaves_only_what_was_pinned_separately(
+    federation: TestFederation, paths: list[bytes], left: set[bytes]
+) -> None:
+    alice = federation.catalogs["alice"]
+    for path in (b"/media", b"/media/kids", b"/media/kids/old"):
+        datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 1, {})
+    for path in paths:
+        pin(alice.writer, alice.reader.tree.resolve(path))
+    assert unpin(alice.writer, alice.reader.tree.resolve(b"/media"))
+    assert {one.path for one in pinned(alice.writer)} == left

@@ -16,6 +16,7 @@ from collective.catalog.retention.popular import POPULAR
 from collective.catalog.tree.operations import ROOT_NUMBER
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
+_EXPLICIT, _INHERITED = 1, 2  # its values: the user named it, or a folder around this DataStore
 _CONTENTS_BELOW = (
     "WITH RECURSIVE below (number) AS (SELECT ?2 UNION"
     " SELECT l.inode FROM below b JOIN links l ON l.store = ?1 AND l.parent = b.number)"
@@ -30,6 +31,10 @@ class Pinned(NamedTuple):
     store: DataStore
     number: int
     path: bytes
+    is_inherited: bool
+
+    def covers(self, other: Pinned) -> bool:
+        return self.store.owner == other.store.owner and path_covers(self.path, other.path)
 
 
 def pin(writer: FeedWriter, node: Node) -> None:
@@ -37,15 +42,22 @@ def pin(writer: FeedWriter, node: Node) -> None:
     assert node.store_id is not None
     outer = writer.reader.store(node.store_id)
     path = writer.reader.tree.committed().own_path(outer, node.number)
-    writer.database.set_meta(_key(writer, node), 1)
+    writer.database.set_meta(_key(writer, node), _EXPLICIT)
     for store in writer.reader.datastores():
         is_inside = path is not None and store.path != path and path_covers(path, store.path)
         if is_inside and store.owner == outer.owner and store.readable and not (store.is_deleted or store.is_hidden):
-            writer.database.set_meta(f"{_KEY}{store.store_number} {ROOT_NUMBER}", 1)
+            key = f"{_KEY}{store.store_number} {ROOT_NUMBER}"
+            writer.database.set_meta(key, writer.database.meta(key) or _INHERITED)
 
 
 def unpin(writer: FeedWriter, node: Node) -> bool:
-    """Keep it no longer for this reason; False when it had no pin itself."""
+    """Remove its pin, and those that DataStores inside it inherited from it alone; False when it had no pin itself."""
+    pins = {f"{_KEY}{one.store.store_number} {one.number}": one for one in pinned(writer)}
+    if removed := pins.pop(_key(writer, node), None):
+        explicit = [one for one in pins.values() if not one.is_inherited]
+        for key, one in pins.items():
+            if one.is_inherited and removed.covers(one) and not any(other.covers(one) for other in explicit):
+                writer.database.execute("DELETE FROM meta WHERE key = ?", key)
     return writer.database.execute("DELETE FROM meta WHERE key = ?", _key(writer, node)) > 0
 
 
@@ -57,7 +69,9 @@ def copy_pins(writer: FeedWriter, old: DataStore, new: DataStore, numbers: Mappi
     for one in pinned(writer):
         number = ROOT_NUMBER if path_covers(one.path, new.path) else numbers.get(one.number)
         if one.store.feed_id == old.feed_id and number is not None:
-            writer.database.set_meta(f"{_KEY}{new.store_number} {number}", 1)
+            key = f"{_KEY}{new.store_number} {number}"
+            is_explicit = path_covers(new.path, one.path) or writer.database.meta(key) == _EXPLICIT
+            writer.database.set_meta(key, _EXPLICIT if is_explicit else _INHERITED)
 
 
 def _key(writer: FeedWriter, node: Node) -> str:
@@ -71,10 +85,10 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
         store.store_number: store for store in writer.reader.datastores() if store.is_hidden or not store.is_deleted
     }
     tree, found = writer.reader.tree.committed(), []
-    for (key,) in writer.database.rows("SELECT key FROM meta WHERE key LIKE ? ORDER BY key", f"{_KEY}%"):
+    for key, value in writer.database.rows("SELECT key, value FROM meta WHERE key LIKE ? ORDER BY key", f"{_KEY}%"):
         store_number, number = map(int, key.removeprefix(_KEY).split())
         if store_number in stores and (path := tree.own_path(stores[store_number], number)) is not None:
-            found.append(Pinned(stores[store_number], number, path))
+            found.append(Pinned(stores[store_number], number, path, value == _INHERITED))
     return found
 
 
