@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import signal
 import subprocess
@@ -255,6 +256,20 @@ def viewer(federation: Federation, tmp_path: Path) -> Home:
 def test_a_warmed_film_plays_rather_than_a_scanned_one(viewer: Home, tmp_path: Path) -> None:
     viewer.ok("warm", "/media/Up.mkv@bob.media.collective")
     assert (tmp_path / "films/Up.mkv").read_bytes() == BOBS
+
+
+def test_warm_fetches_nested_datastores_wherever_they_show(federation: Federation, tmp_path: Path) -> None:
+    """At alice's, bob's /media/kids shows inside her /media, not inside his. At bob's it is counted once."""
+    alice, bob = two_homes_with(federation, tmp_path, {"Up.mkv": FILM[:9000]})
+    bob.ok("datastore", "create", "/media/kids", "--replicas", "1", "--yes")
+    put(bob, tmp_path / "more", {"kids/Ponyo.mkv": BOBS})
+    wait_for(lambda: alice.run("ls", "/media/kids/Ponyo.mkv@bob.media.collective").code == 0, "the film")
+    for home in (alice, bob):
+        home.ok("mount", tmp_path / f"{home.name}-all", "--cache-dir", tmp_path / "cache", "--merged", "/media")
+        warmed = json.loads(home.ok("warm", "/media@bob.media.collective", "--json").out)
+        assert (warmed["files"], warmed["size_bytes"]) == (2, 9000 + len(BOBS))
+    bob.kill()
+    assert subprocess.check_output(["cat", tmp_path / "alice-all/kids/Ponyo.mkv"], timeout=10) == BOBS
 
 
 def test_a_damaged_film_is_opened_again_from_another_home(viewer: Home, federation: Federation, tmp_path: Path) -> None:

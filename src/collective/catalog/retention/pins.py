@@ -6,12 +6,13 @@ not placed, so their owner makes no fewer elsewhere.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.popular import POPULAR
 from collective.catalog.tree.operations import ROOT_NUMBER
 
@@ -39,15 +40,23 @@ class Pinned(NamedTuple):
 
 def pin(writer: FeedWriter, node: Node) -> None:
     """Keep a file, or all that is and comes below a folder. Its owner's DataStores inside it get pins of their own."""
-    assert node.store_id is not None
-    outer = writer.reader.store(node.store_id)
-    path = writer.reader.tree.committed().own_path(outer, node.number)
     writer.database.set_meta(_key(writer, node), _EXPLICIT)
-    for store in writer.reader.datastores():
-        is_inside = path is not None and store.path != path and path_covers(path, store.path)
-        if is_inside and store.owner == outer.owner and store.readable and not (store.is_deleted or store.is_hidden):
+    for store in nested_datastores(writer.reader, node):
+        if store.readable:
             key = f"{_KEY}{store.store_number} {ROOT_NUMBER}"
             writer.database.set_meta(key, writer.database.meta(key) or _INHERITED)
+
+
+def nested_datastores(reader: Reader, folder: Node) -> Iterator[DataStore]:
+    """The DataStores that a folder's owner has inside it, wherever this home shows them; outer ones first."""
+    if folder.store_id is None:
+        return
+    outer = reader.store(folder.store_id)
+    path = reader.tree.committed().own_path(outer, folder.number)
+    for store in sorted(reader.datastores(), key=lambda store: store.path):
+        is_inside = path is not None and store.path != path and path_covers(path, store.path)
+        if is_inside and store.owner == outer.owner and not (store.is_deleted or store.is_hidden):
+            yield store
 
 
 def unpin(writer: FeedWriter, node: Node) -> bool:

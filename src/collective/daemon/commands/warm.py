@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from collective.catalog import Inline, VersionReference
+from collective.catalog import Inline, Node, Reader, VersionReference
+from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import SILENT
@@ -96,8 +97,7 @@ def _cache_of(home: Home) -> tuple[Path, int]:
 def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> Iterator[tuple[bytes, VersionReference]]:
     """All files at and below a path whose chunks lie elsewhere, each content once. Raises: NotFound, Refused."""
     seen: set[bytes] = set()
-    top = side.reader.tree.resolve(path, owner or None)
-    for name, node in walk(side.reader.tree, path, top, recursive=True) if top.readable else [(path, top)]:
+    for name, node in _entries(side.reader, path, owner):
         if stat.S_ISREG(node.mode):
             result.files += 1
             result.size_bytes += node.size_bytes
@@ -112,3 +112,16 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
             result.left_out.add("left out, because symbolic links are not followed", os.fsdecode(name))
         elif node.is_directory and not node.readable:
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))
+
+
+def _entries(reader: Reader, path: bytes, owner: str) -> Iterator[tuple[bytes, Node]]:
+    """Everything at and below a path, and in its owner's DataStores inside it. Where two members have the same path,
+    this home may show those in the other member's folder."""
+    tree, walked = reader.tree, set[bytes | None]()
+    top = tree.resolve(path, owner or None)
+    nested = [(tree.shown_path(one), tree.resolve(one.path, one.owner)) for one in nested_datastores(reader, top)]
+    for start, node in [(path, top), *nested]:
+        if node.store_id not in walked:
+            for name, entry in walk(tree, start, node, recursive=True) if node.readable else [(start, node)]:
+                walked.add(entry.store_id)
+                yield name, entry
