@@ -368,7 +368,8 @@ class Life:
     async def _tend_for_ever(self) -> None:
         """Keys, hosts, statements, epochs and replays, as daemon/coordinator/maintenance does at every change."""
         while True:
-            await guarded(self.home.witness, "tend", self._tend)
+            with guarded(self.home.witness, "tend"):
+                await self._tend()
             counter = self.catalog.reader.change_counter()
             await asyncio.sleep(TEND_LEAST_SECONDS)
             await self.notifier.wait_past(counter, TEND_MOST_SECONDS)

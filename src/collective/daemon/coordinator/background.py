@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 from collective.catalog import Catalog
 from collective.core.errors import CollectiveError
@@ -16,10 +17,11 @@ Round = Callable[[float], Awaitable[object]]
 """Gets monotonic seconds."""
 
 
-async def guarded(observer: Observer, what: str, work: Callable[[], Awaitable[object]]) -> None:
-    """One round."""
+@contextmanager
+def guarded(observer: Observer, what: str) -> Iterator[None]:
+    """Log an error of the block instead of raising it."""
     try:
-        await work()
+        yield
     except CollectiveError as error:
         observer.warning("background.failed", what=what, reason=error.message)
     except Exception as error:
@@ -36,7 +38,8 @@ async def at_changes(
     """A round whenever the catalogue changed, and now and then. Ends by cancellation."""
 
     async def look() -> None:
-        await guarded(catalog.observer, what, lambda: work(catalog.clock.monotonic()))
+        with guarded(catalog.observer, what):
+            await work(catalog.clock.monotonic())
 
     await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=rest_seconds)
 
@@ -45,4 +48,5 @@ async def periodically(catalog: Catalog, what: str, work: Round, seconds: float)
     """A round after each pause of so many seconds. Ends by cancellation."""
     while True:
         await sleep_about(seconds)
-        await guarded(catalog.observer, what, lambda: work(catalog.clock.monotonic()))
+        with guarded(catalog.observer, what):
+            await work(catalog.clock.monotonic())

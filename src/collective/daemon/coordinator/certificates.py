@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -56,35 +57,33 @@ class Certificates:
 
     def renew(self) -> None:
         """Renew and take over what is due; on the thread that changes the catalogue. What fails is logged once."""
-        self._try(self._renew_authorities)
-        self._try(lambda: self._note(renew_all(self.directory, self.clock.wall())))
-        self._try(lambda: self.credentials.reload(self.directory))
+        with self._logging_failure():
+            self._renew_authorities()
+        with self._logging_failure():
+            self._note(renew_all(self.directory, self.clock.wall()))
+        with self._logging_failure():
+            self.credentials.reload(self.directory)
         self.trust.set_root(self.credentials.root)
 
     async def run(self, states: Callable[[], Mapping[str, PeerState]], book: PeerDirectory) -> None:
-        """Keep at it. Ends by cancellation."""
-        rounds, before = 0, set[str]()  # how many looks there were, and who was away at the last
-
-        async def look() -> None:
-            known = states()
-            away = {domain for domain in book.members() if domain not in known or not known[domain].connected}
-            for domain in self.ahead_seconds.keys() - away:
-                del self.ahead_seconds[domain]
-            asked = away if not self.credentials.count(self.clock.wall()) or rounds % ASK_ROUNDS == 1 else away - before
-            if rounds or asked is away:
-                await asyncio.gather(*(self._ask(domain, book.endpoints(domain)) for domain in asked))
-            before.clear()
-            before.update(away)
-            self._seen = self.catalog.reader.root_state()
-            await self.catalog.write(self.renew)
-
-        while True:
-            await guarded(self.observer, "certificates", look)
+        """Renew once a minute, and ask members that are away for their time and root. Ends by cancellation."""
+        away: set[str] = set()
+        for rounds in count():
+            with guarded(self.observer, "certificates"):
+                known, before = states(), away
+                away = {domain for domain in book.members() if domain not in known or not known[domain].connected}
+                for domain in self.ahead_seconds.keys() - away:
+                    del self.ahead_seconds[domain]
+                asks_all = not self.credentials.count(self.clock.wall()) or rounds % ASK_ROUNDS == 1
+                if rounds or asks_all:
+                    asked = away if asks_all else away - before
+                    await asyncio.gather(*(self._ask(domain, book.endpoints(domain)) for domain in asked))
+                self._seen = self.catalog.reader.root_state()
+                await self.catalog.write(self.renew)
             seconds = LOOK_SECONDS if rounds else FIRST_LOOK_SECONDS
-            await until_next_look(self.credentials, self.clock, seconds, self._is_told_more)
-            rounds += 1
+            await until_next_look(self.credentials, self.clock, seconds, self._has_root_changed)
 
-    def _is_told_more(self) -> bool:
+    def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it
             return self.catalog.reader.root_state() is not self._seen
         return False
@@ -161,15 +160,17 @@ class Certificates:
         else:
             self.ahead_seconds.pop(domain, None)
         answer = reply.current_root_certificate, reply.member_ca_certificate
-        await self.catalog.write(lambda: self._try(lambda: self._note(take_authorities(self.directory, *answer))))
+        with self._logging_failure():
+            self._note(await self.catalog.write(lambda: take_authorities(self.directory, *answer)))
 
     def _note(self, names: Iterable[str]) -> None:
         for name in names:
             self.observer.info("certificate.renewed", component=name)
 
-    def _try(self, work: Callable[[], object]) -> None:
+    @contextlib.contextmanager
+    def _logging_failure(self) -> Iterator[None]:
         try:
-            work()
+            yield
         except CollectiveError as error:
             if error.message not in self._reported:
                 self.observer.warning("certificate.not_renewed", reason=error.message, hint=error.hint)

@@ -29,7 +29,7 @@ SAVE_SECONDS = 600.0
 
 
 def configured_senders(config: AlertsSection) -> list[AlertSender]:
-    """The configured ways of sending. Their modules are loaded only when needed: that takes a tenth of a second."""
+    """The configured ways of sending. Their modules are loaded only when needed: they take 10 ms and 1 MB."""
     if config.email is None and not config.webhooks:
         return []
     from collective.daemon.alert_senders import alert_senders
@@ -110,25 +110,22 @@ class HealthWatch:
 
     async def _watch(self) -> None:
         least = min(LOOK_SECONDS, max(1.0, self.alerts.after_seconds / 10))
-        await guarded(self.observer, "health", self.report)  # counts all files: the first `status` need not wait
+        with guarded(self.observer, "health"):
+            await self.report()  # counts all files: the first `status` need not wait
         await asyncio.sleep(min(FIRST_SECONDS, 2 * self.alerts.after_seconds))
         looked = saved = self.clock.monotonic()
         rest = least
-
-        async def look() -> None:
-            nonlocal looked, saved, rest
-            began = self.clock.monotonic()
-            report = await self.report()
-            now = self.clock.monotonic()
-            elapsed, looked = min(began - looked, 2 * rest), began  # after a pause of the process it is not known
-            rest = min(MOST_SECONDS, max(least, REST_FACTOR * (now - began)))
-            if await self.note(report, elapsed) or now - saved >= SAVE_SECONDS:
-                saved = now
-                self.save(self.history)
-
         while True:
             await asyncio.sleep(rest)
-            await guarded(self.observer, "health", look)
+            with guarded(self.observer, "health"):
+                began = self.clock.monotonic()
+                report = await self.report()
+                now = self.clock.monotonic()
+                elapsed, looked = min(began - looked, 2 * rest), began  # after a pause of the process it is not known
+                rest = min(MOST_SECONDS, max(least, REST_FACTOR * (now - began)))
+                if await self.note(report, elapsed) or now - saved >= SAVE_SECONDS:
+                    saved = now
+                    self.save(self.history)
 
     async def note(self, report: Mapping[str, Any], elapsed_seconds: float) -> bool:
         """Record one look, so long after the last one; whether an alert was sent."""

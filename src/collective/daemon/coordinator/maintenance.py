@@ -4,7 +4,7 @@ its keys, the configured DataStores."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 
@@ -49,7 +49,6 @@ class Maintenance:
         self._catalog = context.catalog
         self._nodes = context.nodes
         self._now = context.clock.monotonic
-        self._guarded = partial(guarded, context.observer)
         self._relay_policy = relay_policy
         self._placement = placement
         self._settings_pause = Backoff(SETTINGS_SECONDS)
@@ -64,8 +63,8 @@ class Maintenance:
     async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
-        await self._guarded("datastores", self._make_datastores)
-        await self._guarded("card", self._update_member_record)
+        await self._guarded("datastores", self._make_datastores())
+        await self._guarded("card", self._update_member_record())
 
     async def run(self) -> None:
         """Rounds after changes, and now and then. Ends by cancellation."""
@@ -80,16 +79,20 @@ class Maintenance:
                 told = self._nodes.untrusted
                 status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
                 keeps_absent = now - started < FORGET_NODES_SECONDS
-                await self._guarded("nodes", self._nodes.refresh)
-                await self._guarded("heads", compare)
-                await self._guarded("card", lambda: self._update_member_record(keeps_absent))
-                await self._guarded("keys", self._update_keys)
-            await self._guarded("tend", self._tend)
+                await self._guarded("nodes", self._nodes.refresh())
+                await self._guarded("heads", compare())
+                await self._guarded("card", self._update_member_record(keeps_absent))
+                await self._guarded("keys", self._update_keys())
+            await self._guarded("tend", self._tend())
             if self._is_recovering and not self._catalog.writer.own_feed_is_unverified():
                 self._is_recovering = False
-                await self._guarded("keys", self._update_keys)  # at once: a second recovered machine goes by this
+                await self._guarded("keys", self._update_keys())  # at once: a second recovered machine goes by this
 
         await at_changes(self._catalog, "background", look)
+
+    async def _guarded(self, what: str, work: Awaitable[object]) -> None:
+        with guarded(self._context.observer, what):
+            await work
 
     def _raise_policy_epoch(self) -> bool:
         """Void the tickets of members who lost a right, here at once; whether the nodes must be informed."""
@@ -241,8 +244,7 @@ class Maintenance:
                     "datastores.skipped", path=wanted.path, reason=f"{wanted.owner} is to make it"
                 )
         for wanted in datastores_to_make(self._catalog.reader, configured):
-            make = partial(self._catalog.change, _make_datastore, wanted)
-            await self._guarded(f"DataStore {wanted.path}", make)
+            await self._guarded(f"DataStore {wanted.path}", self._catalog.change(_make_datastore, wanted))
         self._catalog.notifier.notify()
 
 

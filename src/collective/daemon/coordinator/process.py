@@ -91,7 +91,8 @@ async def run_coordinator(
             await grpc_server.stop(STOP_GRACE_SECONDS)
             await server.stop()
             if stop.is_set():  # the pages of the last changes, also during a pause after a failure
-                await guarded(observer, "page backup", partial(parts.snapshots.page_backup.tick, math.inf))
+                with guarded(observer, "page backup"):
+                    await parts.snapshots.page_backup.tick(math.inf)
             await parts.close()
             home.socket.unlink(missing_ok=True)
 

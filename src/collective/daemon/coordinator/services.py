@@ -137,8 +137,10 @@ class Writing:
         """Send what an earlier run left queued, and keep inode numbers in stock. Ends by cancellation."""
 
         async def look() -> None:
-            await guarded(self.submit.catalog.observer, "forwarding", self.outbox_sender.tick)
-            await guarded(self.submit.catalog.observer, "numbers", self.numbers.tick)
+            with guarded(self.submit.catalog.observer, "forwarding"):
+                await self.outbox_sender.tick()
+            with guarded(self.submit.catalog.observer, "numbers"):
+                await self.numbers.tick()
 
         await self.submit.catalog.notifier.rounds(look, idle_seconds=LOOK_SECONDS, rest_seconds=REST_SECONDS)
 
