@@ -173,8 +173,7 @@ def test_the_error_that_ends_a_process_is_in_its_log(
     tmp_path: Path, words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Under a service manager stderr goes to the journal, which `collective logs` does not read."""
-    monkeypatch.setattr("collective.cli.mounts.run", asyncio.run)  # these two change settings of the whole process
-    monkeypatch.setattr("collective.cli.mounts.raise_memory_thresholds", lambda: None)
+    monkeypatch.setattr("collective.cli.mounts.run", asyncio.run)  # it changes settings of the whole process
     (tmp_path / "identity").mkdir()
     error = CliRunner().invoke(collective, ["--home", str(tmp_path), *words]).exception
     assert isinstance(error, Misconfigured)

@@ -17,16 +17,13 @@ from collective.daemon.coordinator.context import CoordinatorSettings
 from collective.daemon.coordinator.own_endpoints import EVERYWHERE_BY_DEFAULT
 from collective.daemon.coordinator.process import run_coordinator
 from collective.daemon.founding import found_by_environment
-from collective.daemon.home import Home
 from collective.daemon.joining import finish_joining, kept_request
 from collective.daemon.runtime import (
     LogObserver,
     SystemClock,
     die_with_parent,
     logging_failure,
-    raise_memory_thresholds,
     run,
-    until_stopped,
 )
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 
@@ -143,20 +140,14 @@ def coordinator(
             start_line=_start_line(home.storage_path(storage_path), config_file),
             bwlimit=bwlimit,
         )
-        raise_memory_thresholds()
-        run(_coordinate(home, settings, debug))
+        observer = LogObserver(sys.stderr, debug=debug, kept=home.path / "coordinator.log")
+        run(run_coordinator(home, settings, SystemClock(), observer))
 
 
 def _start_line(storage_path: str, config_file: Path | None) -> str:
     """The command with the options that were typed, except those that apply to one start only."""
     paths = {"storage_path": storage_path, "config_file": config_file and config_file.absolute()}
     return shlex.join(["coordinator", *typed_options(**paths, **dict.fromkeys(ONE_START))])
-
-
-async def _coordinate(home: Home, settings: CoordinatorSettings, debug: bool) -> None:
-    observer = LogObserver(sys.stderr, minimum="debug" if debug else "info", kept=home.path / "coordinator.log")
-    with until_stopped() as stop:
-        await run_coordinator(home, settings, SystemClock(), observer, stop)
 
 
 def _place(address: str, default_port: int = DEFAULT_PORT) -> str:

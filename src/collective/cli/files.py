@@ -21,7 +21,7 @@ from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
 from collective.daemon.commands.warm import WarmResult, warm_path
-from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
+from collective.daemon.runtime import SystemClock, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
 NOTABLE_WAIT_SECONDS = 2.0  # the rate that `put` shows is that of storing in this home
@@ -89,7 +89,6 @@ def put(
     timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
     folder, owner = path_and_owner(address, home.known_domains())
-    raise_memory_thresholds()
     results: list[PutResult] = []
     problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
     for source in sources:
@@ -215,7 +214,6 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
     """
     home = current_home()
     path, owner = path_and_owner(address, home.known_domains())
-    raise_memory_thresholds()
     to_stdout = destination == "-"
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
         target = None if to_stdout else Path(destination)
@@ -258,7 +256,6 @@ def warm(path: str, quiet: bool) -> None:
     """
     home = current_home()
     wanted, owner = path_and_owner(path, home.known_domains())
-    raise_memory_thresholds()
     with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
         result = run(warm_path(home, wanted, owner, advance, SystemClock()))
     if wants_json():

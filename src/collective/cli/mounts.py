@@ -13,7 +13,7 @@ from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import mount_in_background, unmount
-from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, raise_memory_thresholds, run
+from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
 from collective.mount import MountSettings, real_directory
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
@@ -121,7 +121,6 @@ def mount(
     if foreground:
         from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
 
-        raise_memory_thresholds()
         home = current_home()
         with logging_failure(home.path, "mount"):
             run(run_mounter(home, settings, SystemClock(), ready_descriptor))
@@ -139,7 +138,6 @@ def recover_orphaned(parent: int) -> None:
     from collective.daemon.mount.journal_upload import recover_journals
 
     die_with_parent(parent)
-    raise_memory_thresholds()
     run(recover_journals(current_home(), SystemClock()))
 
 

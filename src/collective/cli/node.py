@@ -6,13 +6,11 @@ its start.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +30,6 @@ from collective.daemon.runtime import (
     SystemClock,
     die_with_parent,
     logging_failure,
-    raise_memory_thresholds,
     run,
     until_parent_stops,
     until_stopped,
@@ -138,11 +135,16 @@ def node(
             raise Misconfigured(
                 "the node does not know how much it may hold", "say it with --storage 20TB, or STORAGE_CAPACITY=20TB"
             )
-        raise_memory_thresholds()
-        # nor does it give its node a stdin to wait for
+        # a coordinator of an earlier release gives its node no stdin to wait for
         has_pipe = parent and not stat.S_ISCHR(os.fstat(0).st_mode)
-        port_option = "--node-lane" if embedded else "--lane"
-        run(_serve_node(home, settings, until_parent_stops if has_pipe else until_stopped, port_option))
+        until = until_parent_stops if has_pipe else until_stopped
+        observer = LogObserver(sys.stderr, kept=home.path / "node.log")
+
+        async def serve() -> None:
+            with until() as stop, ports_named_by("--node-lane" if embedded else "--lane"):
+                await run_node(home, settings, SystemClock(), observer, stop)
+
+        run(serve())
 
 
 def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
@@ -204,13 +206,3 @@ def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
         f"at the coordinator: collective enroll token --as {name if name != CARRIED_NODE else 'node-02'};"
         " it prints what to type here",
     )
-
-
-async def _serve_node(
-    home: HomeFolder,
-    settings: NodeSettings,
-    until: Callable[[], AbstractContextManager[asyncio.Event]],
-    port_option: str,
-) -> None:
-    with until() as stop, ports_named_by(port_option):
-        await run_node(home, settings, SystemClock(), LogObserver(sys.stderr, kept=home.path / "node.log"), stop)

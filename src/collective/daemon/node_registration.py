@@ -32,7 +32,7 @@ from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
 from collective.net.listeners import own_address_towards
 from collective.net.racing import first_to_succeed
 from collective.transfer.nodes.ticket_sessions import NodePolicy
-from collective.transfer.peers.dialing import Dial
+from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import control_pb2
 
 RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a coordinator answers few
@@ -67,9 +67,12 @@ class Registration:
     observer: Observer
     _reported: set[str] = field(default_factory=set)  # what does not work, each once
 
+    @property
+    def _coordinator(self) -> FederatedAddress:
+        return FederatedAddress("coord", self.credentials.identity.member_domain)
+
     async def keep(self, request: control_pb2.RegisterNodeRequest, places: Places, host: str, port: int) -> None:
         """Register now and then, for ever. `host` and `port` are where the node listens."""
-        coordinator = FederatedAddress("coord", self.credentials.identity.member_domain)
         registered, since, asked = False, self.clock.monotonic(), -math.inf
         while True:
             known = await places()
@@ -77,7 +80,7 @@ class Registration:
                 asked = self.clock.monotonic()
                 await self._renew_if_ended(known)
             try:
-                place, connection = await self._registered(coordinator, known, request, join_host_port(host, port))
+                place, connection = await self._registered(known, request, host, port)
             except CollectiveError as error:
                 if registered:
                     self.observer.warning("node.coordinator_lost", reason=error.message)
@@ -88,7 +91,7 @@ class Registration:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not registered:
-                self.observer.info("node.registered", coordinator=str(coordinator))
+                self.observer.info("node.registered", coordinator=str(self._coordinator))
                 self._reported.clear()
                 if _is_hidden_from(host, place):
                     hint = f"start it with --lane 0.0.0.0:{port}"
@@ -101,35 +104,24 @@ class Registration:
 
     async def report_problem(self, places: Places, problem: CollectiveError) -> None:
         """Tell the coordinator why this node cannot serve, if it answers soon."""
-        coordinator = FederatedAddress("coord", self.credentials.identity.member_domain)
         request = control_pb2.RegisterNodeRequest(
             problem=printable(problem.message), problem_hint=f"on its machine: {printable(problem.hint)}"
         )
-
-        async def tell(place: str) -> None:
-            connection = await self.dial(coordinator, place)
-            try:
-                await REGISTER_NODE.ask(connection, request, TIMEOUT_SECONDS)
-            finally:
-                connection.abort(Unreachable("the node does not start"))
-
         with suppress(CollectiveError, TimeoutError):
             async with asyncio.timeout(PATIENCE_SECONDS):
-                if known := await places():
-                    await first_to_succeed([partial(tell, place) for place in known], dispose=lambda _: None)
+                connection = await dial_first(self.dial, self._coordinator, await places())
+                try:
+                    await REGISTER_NODE.ask(connection, request, TIMEOUT_SECONDS)
+                finally:
+                    connection.abort(Unreachable("the node does not start"))
 
     async def _registered(
-        self,
-        coordinator: FederatedAddress,
-        known: Sequence[str],
-        request: control_pb2.RegisterNodeRequest,
-        data_address: str,
+        self, known: Sequence[str], request: control_pb2.RegisterNodeRequest, host: str, port: int
     ) -> tuple[str, DataConnection]:
-        """Register at whichever place answers first: that place, and the connection. `data_address` is where the
-        node listens. Raises: Unreachable, Refused."""
+        """Register at whichever place answers first: that place, and the connection. Raises: Unreachable, Refused."""
 
         async def connect(place: str) -> tuple[str, DataConnection]:
-            return place, await self.dial(coordinator, place)
+            return place, await self.dial(self._coordinator, place)
 
         def let_go(late: tuple[str, DataConnection]) -> None:
             late[1].abort(Unreachable("another place answered sooner"))
@@ -137,13 +129,13 @@ class Registration:
         places = map(parse_host_port, known)
         data_ports = [join_host_port(host, port + 1) for host, port in places]  # earlier releases answer there alone
         if not known:
-            raise Unreachable(f"no address of {coordinator} is known")
+            raise Unreachable(f"no address of {self._coordinator} is known")
         place, connection = await first_to_succeed(
             [partial(connect, place) for place in (*known, *data_ports)], dispose=let_go
         )
         try:
             request.ClearField("endpoints")
-            request.endpoints.add(type="lan", lane=_published_data_address(*parse_host_port(data_address), place))
+            request.endpoints.add(type="lan", lane=_published_data_address(host, port, place))
             await self._register(connection, known, request)
         except BaseException:
             connection.abort(Unreachable("the node was not registered"))

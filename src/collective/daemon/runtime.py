@@ -53,10 +53,10 @@ class LogObserver(Observer):
     With such a log a terminal gets warnings and errors alone, in words: who looks there wants to know what is wrong.
     """
 
-    def __init__(self, stream: IO[str], *, minimum: str = "info", kept: Path | None = None) -> None:
+    def __init__(self, stream: IO[str], *, debug: bool = False, kept: Path | None = None) -> None:
         self._stream = stream
         self._kept = LogFile(kept, stream) if kept is not None else None
-        self._quiet = minimum != "debug"
+        self._quiet = not debug
         self._for_people = self._quiet and self._kept is not None and stream.isatty()
 
     def event(self, name: str, severity: Severity, **fields: Field) -> None:
@@ -133,6 +133,7 @@ def use_all_descriptors() -> None:
 def run(main: Coroutine[object, object, Result]) -> Result:
     """Run a process's main coroutine on uvloop."""
     use_all_descriptors()
+    raise_memory_thresholds()
     gc.freeze()  # modules and message types live for ever; walking them again and again took 4 % of a busy mount
     gc.set_threshold(_GC_YOUNG_OBJECTS, _GC_YOUNG_ROUNDS, _GC_MIDDLE_ROUNDS)
     try:

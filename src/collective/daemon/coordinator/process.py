@@ -25,7 +25,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import CARRIED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
-from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
+from collective.daemon.runtime import STOP_SECONDS, exit_within, ready, until_stopped
 from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.net.data.guests import GuestService
@@ -43,11 +43,9 @@ HOME_CHECK_SECONDS = 4.0
 Job = Coroutine[object, object, None]  # runs for as long as the coordinator
 
 
-async def run_coordinator(
-    home: Home, settings: CoordinatorSettings, clock: Clock, observer: Observer, stop: asyncio.Event
-) -> None:
-    """Serve until `stop` is set. Raises: Misconfigured, Conflict (home or port in use)."""
-    with home.locked():
+async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Clock, observer: Observer) -> None:
+    """Serve until a signal or `federation leave` stops it. Raises: Misconfigured, Conflict (home or port in use)."""
+    with until_stopped() as stop, home.locked():
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", "to come back: collective coordinator --come-back")
         home.come_back()
