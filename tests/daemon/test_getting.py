@@ -8,8 +8,6 @@ import os
 import stat
 from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -29,7 +27,7 @@ async def test_a_file_of_another_member_runs_with_nobodys_rights(tmp_path: Path)
     node = alice.reader.tree.resolve(b"/media/tool")
     assert stat.S_IMODE(node.mode) == 0o6755
     await fetch_file(
-        cast(Any, SimpleNamespace(reader=alice.reader)),
+        Mock(),
         alice.reader.tree,
         node,
         tmp_path / "tool",
@@ -44,9 +42,9 @@ async def test_an_interrupted_read_only_file_can_be_continued(tmp_path: Path, mo
     """Its owner can still write to the partial file after Ctrl-C during the sync, which is long for a film."""
     node = Mock(mode=stat.S_IFREG | 0o444, size_bytes=0, mtime_ns=0)
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
-    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=1, size_bytes=0)})
+    fetcher = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=1, size_bytes=0)})
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock())
-    fetching = asyncio.create_task(fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None))
+    fetching = asyncio.create_task(fetch_file(fetcher, tree, node, tmp_path / "film", {}, lambda done: None))
 
     async def interrupt() -> None:
         fetching.cancel()
@@ -66,7 +64,7 @@ async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
     """It would cut off the chunk that was begun, and the first would go on behind a hole."""
     node = Mock(mode=stat.S_IFREG | 0o644, size_bytes=6, mtime_ns=0)
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
-    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=4, size_bytes=6)})
+    fetcher = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=4, size_bytes=6)})
 
     async def write(source: object, descriptor: int, *more: object, sparse: bool) -> None:
         os.write(descriptor, b"abc")
@@ -74,11 +72,11 @@ async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
             "collective.daemon.commands.fetch_file.write_version", AsyncMock(side_effect=Unreachable(""))
         )
         with suppress(Conflict, Unreachable):
-            await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+            await fetch_file(fetcher, tree, node, tmp_path / "film", {}, lambda done: None)
         os.write(descriptor, b"def")
 
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", write)
-    await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+    await fetch_file(fetcher, tree, node, tmp_path / "film", {}, lambda done: None)
     assert (tmp_path / "film").read_bytes() == b"abcdef"
 
 
@@ -87,11 +85,11 @@ async def test_a_second_get_does_not_cut_the_file_that_the_first_has_completed(
 ) -> None:
     """The first gives the partial file its name after the second has opened it."""
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
-    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=8, size_bytes=6)})
+    fetcher = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=8, size_bytes=6)})
     partial, film = tmp_path / ".film.part-000000000000", tmp_path / "film"
     partial.write_bytes(b"abcdef")
     monkeypatch.setattr(fcntl, "flock", lambda descriptor, how: partial.replace(film))
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock(side_effect=Unreachable("")))
     with suppress(Conflict, Unreachable):
-        await fetch_file(side, tree, Mock(), film, {}, lambda done: None)
+        await fetch_file(fetcher, tree, Mock(), film, {}, lambda done: None)
     assert film.read_bytes() == b"abcdef"

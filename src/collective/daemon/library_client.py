@@ -27,7 +27,7 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.responses import DataHandler
 from collective.net.paths.table import Paths
-from collective.transfer.content.download import Fetcher, VersionSource
+from collective.transfer.content.download import Fetcher
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -69,10 +69,6 @@ class ReadSide:
             for ways in self.paths.all()
             if (path := ways.choice.in_use) and ways.peer.domain != self.credentials.identity.member_domain
         }
-
-    async def open(self, reference: VersionReference) -> VersionSource:
-        """A source of one version's bytes."""
-        return await self.fetcher.open(reference)
 
     def prefetch(self, references: Sequence[VersionReference]) -> list[VersionReference]:
         """Programs will probably open these files of one DataStore soon: ask for their tickets and first bytes, many

@@ -8,17 +8,17 @@ import errno
 import fcntl
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from blake3 import blake3
 
-from collective.catalog import Inline, Node, VersionReference
+from collective.catalog import Inline, Node
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
-from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured
-from collective.core.tasks import finish
-from collective.daemon.library_client import ReadSide
+from collective.core.errors import Conflict, Full, Misconfigured
+from collective.core.tasks import finish_in_thread
+from collective.transfer.content.download import Fetcher
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
 NAME_BYTES = 255  # the longest name on Linux's file systems
@@ -32,7 +32,7 @@ FileTree = JoinedTree | PastTree
 
 
 async def fetch_file(
-    side: ReadSide,
+    fetcher: Fetcher,
     tree: FileTree,
     node: Node,
     target: Path,
@@ -50,44 +50,26 @@ async def fetch_file(
         await asyncio.to_thread(_write_inline, target, content.data, node, xattrs)
         advance(len(content.data))
         return 0
-    source = await side.open(content)
+    source = await fetcher.open(content)
     # named after the version: what is right in it already is not fetched again
     partial = _partial_name(target, f".part-{content.version_id.hex()[:12]}")
-    try:
-        descriptor = _open_partial(partial)
+    with writing_to(target), _open_partial(partial) as descriptor:
+        _lock(descriptor, partial, target)
+        start = await verified_bytes(source, descriptor, advance)
+        os.ftruncate(descriptor, start)
+        os.lseek(descriptor, start, os.SEEK_SET)
+        await write_version(source, descriptor, start, advance, sparse=True)
+        os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
         try:
-            _lock(descriptor, partial, target)
-            start = await verified_bytes(source, descriptor, advance)
-            os.ftruncate(descriptor, start)
-            os.lseek(descriptor, start, os.SEEK_SET)
-            await write_version(source, descriptor, start, advance, sparse=True)
-            os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
-            try:
-                await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
-            except OSError:
-                partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
-                raise
-            except asyncio.CancelledError:
-                os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
-                raise
-            partial.replace(target)  # under the lock
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        raise cannot_write(target, error) from error
+            await finish_in_thread(lambda: _complete(descriptor, node, xattrs))
+        except OSError:
+            partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
+            raise
+        except asyncio.CancelledError:
+            os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
+            raise
+        partial.replace(target)  # under the lock
     return start
-
-
-async def stream_file(
-    side: ReadSide,
-    content: VersionReference,
-    descriptor: int,
-    advance: Callable[[int], None],
-    keeps_up: Callable[[], Awaitable[None]] | None = None,
-) -> None:
-    """Write a content to a descriptor, in order. `keeps_up`: awaited after each megabyte. Raises: as `fetch_file`."""
-    source = await side.open(content)
-    await write_version(source, descriptor, 0, advance, keeps_up)
 
 
 def _partial_name(target: Path, ending: str) -> Path:
@@ -106,51 +88,52 @@ def check_apart(first: Path, other: Path) -> None:
     if first == other:
         return
     probe = _partial_name(first, PARTIAL)
-    try:
-        os.close(_open_partial(probe))
-        is_one = os.path.lexists(_partial_name(other, PARTIAL))
+    with writing_to(other):
+        with _open_partial(probe):
+            is_one = os.path.lexists(_partial_name(other, PARTIAL))
         probe.unlink()
-    except OSError as error:
-        raise cannot_write(other, error) from error
     if is_one:
         raise Misconfigured(
             f"{other} would replace {first.name}: that disk ignores case", "fetch it under another name"
         )
 
 
-def cannot_write(target: Path, error: OSError) -> CollectiveError:
-    """What the person reads when this machine's file system refuses."""
-    kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else Misconfigured
-    return kind(f"cannot write {target}: {error.strerror}")
+@contextlib.contextmanager
+def writing_to(target: Path) -> Iterator[None]:
+    """Raises: Full or Misconfigured, for an OSError of the block."""
+    try:
+        yield
+    except OSError as error:
+        kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else Misconfigured
+        raise kind(f"cannot write {target}: {error.strerror}") from error
 
 
 def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
-    with replacing(target) as partial:
-        descriptor = _open_partial(partial)
-        try:
-            write_all(descriptor, content)
-            _complete(descriptor, node, xattrs)
-        finally:
-            os.close(descriptor)
+    with replacing(target) as partial, _open_partial(partial) as descriptor:
+        write_all(descriptor, content)
+        _complete(descriptor, node, xattrs)
 
 
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
     """A free name beside `target`; what the block makes there takes its place. Raises: Misconfigured, Full."""
     partial = _partial_name(target, PARTIAL)
-    try:
+    with writing_to(target):
         partial.unlink(missing_ok=True)
         try:
             yield partial
             partial.replace(target)
         finally:
             partial.unlink(missing_ok=True)  # also after a rename between two names of one file, which does nothing
-    except OSError as error:
-        raise cannot_write(target, error) from error
 
 
-def _open_partial(partial: Path) -> int:
-    return os.open(partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+@contextlib.contextmanager
+def _open_partial(partial: Path) -> Iterator[int]:
+    descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def _lock(descriptor: int, partial: Path, target: Path) -> None:

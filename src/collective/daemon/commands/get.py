@@ -27,17 +27,16 @@ from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
     STDOUT,
     FileTree,
-    cannot_write,
     check_apart,
     fetch_file,
     replacing,
     set_xattrs,
-    stream_file,
+    writing_to,
 )
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
-from collective.transfer.version_stream import write_all
+from collective.transfer.version_stream import write_all, write_version
 
 FILES_AT_ONCE = 8  # small files wait for answers and syncs, not for bytes
 CATCH_UP_SECONDS = 5.0  # for a holder that lacks a new grant: entries reach a connected home within a second
@@ -91,7 +90,8 @@ async def get_path(
             if isinstance(content := tree.content(node), Inline):
                 await asyncio.to_thread(write_all, STDOUT, content.data)
             else:
-                await stream_file(side, content, STDOUT, Progress(node.size_bytes, advance).of_file())
+                source = await side.fetcher.open(content)
+                await write_version(source, STDOUT, 0, Progress(node.size_bytes, advance).of_file())
         else:
             if not node.is_directory and (into or destination.is_dir()):
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])
@@ -200,7 +200,7 @@ class _Copy:
                 if not isinstance(self._tree, PastTree):
                     node = self._tree.get(node.ino)  # it may have been listed hours ago
                 xattrs = self._attributes(node, target)
-                resumed = await fetch_file(self._side, self._tree, node, target, xattrs, progress.of_file())
+                resumed = await fetch_file(self._side.fetcher, self._tree, node, target, xattrs, progress.of_file())
             except CollectiveError as error:
                 self._errors[node.ino] = self._result.failures.add(target, error)
                 return
@@ -227,18 +227,15 @@ class _Copy:
         if node.ino in self._errors:  # another file may stand at the first name
             self._result.failures.add(target, self._errors[node.ino])
             return
-        try:
+        with self._result.failures.catching(target):
             with replacing(target) as partial:
                 os.link(self._first_names[node.ino], partial)
-        except CollectiveError as error:
-            self._result.failures.add(target, error)
-        else:
             self._result.files += 1
 
     def _finish_folder(self, folder: Node, target: Path, *, is_top: bool) -> None:
         if folder.store_id is None:
             return  # it leads to DataStores, and has neither mode nor time of its own
-        try:
+        with self._result.failures.catching(target), writing_to(target):
             if is_top and (
                 target.stat().st_mode & stat.S_ISVTX
                 or set(os.listdir(bytes(target))) - {name for name, _ in folder_entries(self._tree.list, folder.ino)}
@@ -248,16 +245,12 @@ class _Copy:
                 set_xattrs(target, self._attributes(folder, target))
             target.chmod(stat.S_IMODE(folder.mode))
             os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns))
-        except OSError as error:
-            self._result.failures.add(target, cannot_write(target, error))
 
     def _sync_names(self, destination: Path) -> None:
         """The user may remove the files from the library as soon as `get` has ended."""
         for folder in *(target for _, target in self._folders), destination.parent:
-            try:
+            with self._result.failures.catching(folder), writing_to(folder):
                 sync_folder(folder)
-            except OSError as error:
-                self._result.failures.add(folder, cannot_write(folder, error))
 
 
 def _is_stream(destination: Path) -> bool:
@@ -272,14 +265,12 @@ def _is_stream(destination: Path) -> bool:
 def _make_folder(target: Path, *, top: bool = False) -> None:
     """Raises: Misconfigured. A link where the library has a folder gives way, or files would go where it leads; at the
     top, the person named it."""
-    try:
+    with writing_to(target):
         if not top and target.is_symlink():
             target.unlink()
         target.mkdir(parents=top, exist_ok=True)
         if not os.access(target, os.W_OK | os.X_OK):  # as an earlier run left it; its mode is set last
             target.chmod(target.stat().st_mode | stat.S_IRWXU)
-    except OSError as error:
-        raise cannot_write(target, error) from error
 
 
 def _make_special(node: Node, target: Path) -> None:

@@ -193,9 +193,8 @@ def with_views(devices: set[int]) -> set[int]:
         folders = [mount.source] if mount.kind.startswith("fuse") else []
         if mount.kind == "fuse.mergerfs":  # its source is shortened
             with suppress(OSError):
-                folders = os.fsdecode(os.getxattr(f"{mount.mountpoint}/.mergerfs", "user.mergerfs.srcmounts")).split(
-                    ":"
-                )
+                branches = os.getxattr(f"{mount.mountpoint}/.mergerfs", "user.mergerfs.srcmounts")
+                folders = os.fsdecode(branches).split(":")
         for folder in filter(os.path.isabs, folders):
             with suppress(OSError):
                 if os.stat(folder).st_dev in found:

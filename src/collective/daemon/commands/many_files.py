@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -87,6 +88,14 @@ class Failures:
         """Returns the error as it is kept: without its frames, which may hold the file's content."""
         self.errors.append((str(name), kept := error.bare()))
         return kept
+
+    @contextmanager
+    def catching(self, name: object) -> Iterator[None]:
+        """Add an error of the block instead of raising it."""
+        try:
+            yield
+        except CollectiveError as error:
+            self.add(name, error)
 
     def reasons(self, most: int) -> list[tuple[str, CollectiveError]]:
         """The first failures; without those below a folder that is listed, which follow from it."""

@@ -163,10 +163,11 @@ def _by_datastore(
         try:
             store, rest = side.reader.tree.datastore_at(file.path, owner or None)
         except NotFound:
-            if file.is_folder and _leads_on(side, file.path, owner):
-                standing.append(file)
-                continue
-            raise
+            there = side.reader.tree.find(file.path, owner or None) if file.is_folder else None
+            if there is None or there.store_id is not None:
+                raise
+            standing.append(file)
+            continue
         if file.is_folder and not rest:
             standing.append(file)
             continue
@@ -174,13 +175,6 @@ def _by_datastore(
             found[store.feed_id] = store, Spool(files.folder)
         found[store.feed_id][1].extend([file])
     return list(found.values()), standing
-
-
-def _leads_on(side: ReadSide, path: bytes, owner: str) -> bool:
-    try:
-        return side.reader.tree.resolve(path, owner or None).store_id is None
-    except NotFound:
-        return False
 
 
 @dataclass

@@ -13,17 +13,17 @@ from typing import Any
 from collective.catalog import Inline, Node, Reader, VersionReference
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, Misconfigured
+from collective.core.errors import Full, Misconfigured
 from collective.core.observe import SILENT
 from collective.core.sizes import format_size
 from collective.core.spool import Spool
-from collective.daemon.commands.fetch_file import stream_file
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.api.listing import walk
 from collective.transfer.content.fetch_window import fetch_each
+from collective.transfer.version_stream import write_version
 
 KEPT_PART = 4  # all but one part in so many of the cache may be filled: mounts keep the beginnings of other films there
 
@@ -58,21 +58,20 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
                 f"{format_size(needed)} are to be cached, and `warm` may fill {format_size(most_bytes)} of the cache",
                 "mount with a larger --vfs-cache-max-size, or name fewer files",
             )
-        progress, failed = Progress(needed, advance), set[bytes]()
+        progress = Progress(needed, advance)
         with io.FileIO(os.devnull, "w") as nowhere:
 
             async def fetch(file: tuple[bytes, VersionReference]) -> None:
                 name, content = file
-                try:
-                    await stream_file(side, content, nowhere.fileno(), progress.of_file(), cache.has_written)
-                except CollectiveError as error:
-                    failed.add(name)
-                    result.failures.add(os.fsdecode(name), error)
+                with result.failures.catching(os.fsdecode(name)):
+                    source = await side.fetcher.open(content)
+                    await write_version(source, nowhere.fileno(), 0, progress.of_file(), cache.has_written)
 
             await fetch_each(((file, file[1].size_bytes) for file in wanted), fetch, side.fetcher.served.total, clock)
         await cache.trim()
         if cache.failure is not None:
             raise cache.failure
+        failed = {os.fsencode(name) for name, _ in result.failures.errors}
         for name, content in wanted:
             if name not in failed and not await (await side.fetcher.open(content, for_bytes=False)).is_local():
                 raise Full(

@@ -83,7 +83,7 @@ async def _recover_journal(home: Home, number: int, clock: Clock, observer: Obse
     observer.info("heir.began", journal=folder.number, records=journal.unsettled_count)
     try:
         async with open_read_side(home, clock, observer) as side:
-            reader = ContentReader(Sources(side.open), MountSettings(folder.path), observer)  # for its sources alone
+            reader = ContentReader(Sources(side.fetcher.open), MountSettings(folder.path), observer)
             writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
             async with _recording_unsent(UnsentRecord(folder.path, ""), writer, clock):
                 await _send_all(writer, committer, observer)
