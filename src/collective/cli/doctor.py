@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
-from typing import Any
 
 import click
 
@@ -13,6 +12,7 @@ from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
 from collective.daemon.home import Home
+from collective.daemon.home_folder import CARRIED_NODE
 from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2
@@ -56,7 +56,8 @@ def _look(home: Home) -> list[Check]:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
         return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
-    disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and _is_here(node)]
+    own = f"{CARRIED_NODE}@"  # the disks of the other nodes are on other machines
+    disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and node["address"].startswith(own)]
     return [
         Check("coordinator", "ok", f"{document['address']} is running"),
         *check_machine(home, disks, clock.wall()),
@@ -68,11 +69,6 @@ def _look(home: Home) -> list[Check]:
             for finding in document["findings"]
         ),
     ]
-
-
-def _is_here(node: dict[str, Any]) -> bool:
-    """Whether it is the coordinator's own node: the disks of the others are on other machines."""
-    return str(node["address"]).startswith("node-01@")
 
 
 def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:

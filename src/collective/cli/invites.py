@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from shlex import quote
 
 import click
@@ -189,11 +190,9 @@ def _right_names(rights: Sequence[feed_pb2.Right.ValueType]) -> list[str]:
 
 
 def _id_of(which: str) -> bytes:
-    try:
-        if len(which) >= ID_CHARACTERS and "-" not in which:
+    if len(which) >= ID_CHARACTERS:
+        with suppress(ValueError):  # then it is a code
             return bytes.fromhex(which)
-    except ValueError:
-        pass
     return invite_keys(parse_invite_code(split_pasted_code(which)[0])).id
 
 

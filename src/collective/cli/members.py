@@ -27,11 +27,8 @@ def members() -> None:
     seen = {peer["member"]: peer for peer in peers}
     rows, lines = [], []
     for member in known:
-        identity, peer, record = (
-            member_identity(member.domain),
-            seen.get(member.domain),
-            member.record or feed_pb2.Card(),
-        )
+        identity, peer = member_identity(member.domain), seen.get(member.domain)
+        record = member.record or feed_pb2.Card()
         endpoints = [f"{end.type}:{end.grpc}" for end in record.endpoints]
         row = {
             "identity": identity,

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from shlex import quote
-from typing import Any
 
 from collective.cli.arguments import current_home, shown_name
 from collective.core.errors import CollectiveError
@@ -32,8 +31,7 @@ def _library_paths(mountpoint: Path, names: Sequence[bytes]) -> Sequence[bytes]:
     from collective.mount.merged.tree import MergedPath, MergedTree  # loads the catalogue, half a second
 
     home = current_home()
-    rows: list[Any] = home.read_mounts()
-    for row in rows:
+    for row in home.read_mounts():
         if row.get("merged") and real_directory(Path(row["directory"])) == mountpoint:
             merged = [MergedPath(os.fsencode(path), owner) for path, owner in row["merged"]]
             with home.reading() as reader, closing(MergedTree(reader, merged, SystemClock())) as tree:

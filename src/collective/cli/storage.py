@@ -9,7 +9,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import call, list_datastores, place_of, revoke_machine
-from collective.cli.printing import fields_of, json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import fields_of, json_option, print_result, say, say_lines
 from collective.cli.report_text import (
     ask_report,
     holders_line,
@@ -200,17 +200,15 @@ def _set_pin(address: str, *, undo: bool) -> None:
     found = call(
         home, control_pb2.PinRequest(path=path, owner=owner, undo=undo), control_pb2.PinReply, need_running=True
     )
-    if wants_json():
-        pins = [
-            {
-                "path": one.path.decode(errors="replace"),
-                **fields_of(one, "owner", "files", "size_bytes", "missing_files", "missing_bytes", "reason"),
-                "popular": one.is_popular,
-            }
-            for one in found.pins
-        ]
-        print_json({"pins": pins})
-        return
+    pins = [
+        {
+            "path": one.path.decode(errors="replace"),
+            **fields_of(one, "owner", "files", "size_bytes", "missing_files", "missing_bytes", "reason"),
+            "popular": one.is_popular,
+        }
+        for one in found.pins
+    ]
+    print_result({"pins": pins})
     if all(one.is_popular for one in found.pins):
         say("Nothing is pinned.")
     for one in found.pins:

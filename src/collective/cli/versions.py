@@ -10,7 +10,7 @@ import click
 
 from collective.cli.arguments import check_number, current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
-from collective.cli.printing import fields_of, json_option, note, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
@@ -42,9 +42,7 @@ def versions(address: str) -> None:
     home.check()
     path, owner = place_of(home, address)
     found = _versions_of(home, path, owner)
-    if wants_json():
-        print_json({"address": address, "versions": [_version_dict(version) for version in found]})
-        return
+    print_result({"address": address, "versions": [_version_dict(version) for version in found]})
     for version in found:
         state = "current" if version.current else f"until {shown_moment(version.replaced_nanoseconds)}"
         if version.removed:
@@ -139,10 +137,8 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         changes = [change for change in changes if change.number in numbers and change.state == "refused"]
         journals = [_only(journal, numbers) for journal in journals if discardable(journal).intersection(numbers)]
         _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
-    if wants_json():
-        unsent = [row for journal in journals for row in _unsent_dicts(journal)]
-        print_json({"pending": [*(_change_dict(change) for change in changes), *unsent]})
-        return
+    unsent = [row for journal in journals for row in _unsent_dicts(journal)]
+    print_result({"pending": [*(_change_dict(change) for change in changes), *unsent]})
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = change.path.decode(errors="backslashreplace")

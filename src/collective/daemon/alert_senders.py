@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from functools import partial
+from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -24,7 +25,6 @@ from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port
 
 SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
-HTTP_NO_CONTENT, HTTP_REDIRECT = 204, 300  # and above: nothing was done
 
 
 class AlertSender(NamedTuple):
@@ -87,9 +87,8 @@ def _send_webhook(config: WebhookConfig, alert: Alert) -> str:
     answer = call_web(wanted.url, wanted.headers, wanted.document)
     if answer.status == wanted.partly_status:
         return "it could not tell all of its addresses; its log says which"
-    if answer.status >= HTTP_REDIRECT:
-        raise Refused(f"it answered {answer.status} {answer.reason}")
-    if answer.status == HTTP_NO_CONTENT and not wanted.no_content:
+    answer.check()
+    if answer.status == HTTPStatus.NO_CONTENT and not wanted.no_content:
         raise Refused("it has no addresses to send to", "save a configuration under that key there")
     return ""
 

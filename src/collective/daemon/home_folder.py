@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
@@ -252,7 +253,7 @@ class HomeFolder:
                 return 0
             return int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
-    def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, object]]:
+    def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, Any]]:
         """What the home's mount processes say of themselves. Records of those that are gone are removed, unless the
         kernel still has their mount. `in_any_container`: also those whose pids and paths mean nothing here."""
         rows, ended = self._mount_records(in_any_container=in_any_container)
@@ -266,12 +267,12 @@ class HomeFolder:
         """Folders where programs get errors, since the mount's process was killed or failed (0), or wait, since it is
         suspended (its number)."""
         rows, ended = self._mount_records()
-        there = {str(row["directory"]): int(str(row["pid"])) for row in rows}
+        there = {row["directory"]: row["pid"] for row in rows}
         unserved = {directory: pid for directory, pid in there.items() if is_suspended(pid)}
         unserved |= {directory: 0 for directory in ended.values() if directory not in there}
         return {directory: pid for directory, pid in sorted(unserved.items()) if _is_mounted(directory)}
 
-    def _mount_records(self, *, in_any_container: bool = False) -> tuple[list[dict[str, object]], dict[Path, str]]:
+    def _mount_records(self, *, in_any_container: bool = False) -> tuple[list[dict[str, Any]], dict[Path, str]]:
         """(of those that run, folders of the others by their records)."""
         rows, ended = [], {}
         for record in sorted(self.mounts.glob("*.json")):

@@ -76,7 +76,7 @@ def _fuse() -> Check:
 
 def _read_ahead(home: Home) -> Iterator[Check]:
     for row in home.read_mounts():
-        directory = Path(str(row["directory"]))
+        directory = Path(row["directory"])
         entry = find_mount(directory)
         if entry is None:
             yield Check(

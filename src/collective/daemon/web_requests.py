@@ -13,6 +13,7 @@ import urllib.error
 import urllib.request
 from base64 import b64encode
 from collections.abc import Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urlsplit, urlunsplit
@@ -29,6 +30,11 @@ class WebAnswer(NamedTuple):
     status: int
     reason: str
     body: bytes
+
+    def check(self) -> None:
+        """Raises: Refused for a redirect or an error: the server did nothing."""
+        if self.status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise Refused(f"it answered {self.status} {self.reason}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):

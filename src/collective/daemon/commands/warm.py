@@ -8,7 +8,6 @@ import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from collective.catalog import Inline, Node, Reader, VersionReference
 from collective.catalog.retention.pins import nested_datastores
@@ -85,7 +84,7 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
 
 def _cache_of(home: Home) -> tuple[Path, int]:
     """Where the mounts of this home keep what they read, and how much. Raises: Misconfigured."""
-    caches: list[Any] = [row["cache"] for row in home.read_mounts() if row.get("cache")]
+    caches = [row["cache"] for row in home.read_mounts() if row.get("cache")]
     if not caches:
         raise Misconfigured(
             "no mount of this home has a cache on a disk", "mount with one: collective mount --cache-dir DIR DIRECTORY"

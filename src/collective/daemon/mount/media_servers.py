@@ -26,14 +26,13 @@ from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
-from collective.daemon.web_requests import WebAnswer, call_web, read_secret
+from collective.daemon.web_requests import call_web, read_secret
 from collective.mount import MountSettings, real_directory
 
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
 AGAIN_SECONDS = 60.0
 MOST_FOLDERS = 200  # more are told as the folder that holds all of them
-HTTP_REDIRECT = 300  # and above: nothing was done
 NO_TEXT = re.compile("[\ud800-\udfff]")  # what `os.fsdecode` makes of bytes that are not UTF-8
 
 T = TypeVar("T")
@@ -141,16 +140,17 @@ def tell(server: MediaServerConfig, folders: Sequence[str]) -> None:
         case "jellyfin":  # source: api.jellyfin.org, PostUpdatedMedia
             headers = {"Authorization": f'MediaBrowser Token="{token}"'}
             updates = [{"Path": folder, "UpdateType": "Modified"} for folder in folders]
-            _accepted(call_web(f"{url}/Library/Media/Updated", headers, {"Updates": updates}))
+            call_web(f"{url}/Library/Media/Updated", headers, {"Updates": updates}).check()
         case "plex":
             _tell_plex(url, {"X-Plex-Token": token, "Accept": "application/json"}, folders)
         case "webhook":
-            _accepted(call_web(server.url, {"Authorization": f"Bearer {token}"} if token else {}, {"folders": folders}))
+            call_web(server.url, {"Authorization": f"Bearer {token}"} if token else {}, {"folders": folders}).check()
 
 
 def _tell_plex(url: str, headers: dict[str, str], folders: Sequence[str]) -> None:
     """Each library has folders of its own, and takes paths below them. Source: support.plex.tv, "URL Commands"."""
-    answer = _accepted(call_web(f"{url}/library/sections", headers))
+    answer = call_web(f"{url}/library/sections", headers)
+    answer.check()
     try:
         libraries = [
             (str(library["key"]), PurePosixPath(place["path"]))
@@ -163,10 +163,4 @@ def _tell_plex(url: str, headers: dict[str, str], folders: Sequence[str]) -> Non
         for key, place in libraries:
             if folder.is_relative_to(place) or place.is_relative_to(folder):
                 path = urlencode({"path": str(max(folder, place, key=lambda one: len(one.parts)))})
-                _accepted(call_web(f"{url}/library/sections/{key}/refresh?{path}", headers))
-
-
-def _accepted(answer: WebAnswer) -> WebAnswer:
-    if answer.status >= HTTP_REDIRECT:
-        raise Refused(f"it answered {answer.status} {answer.reason}")
-    return answer
+                call_web(f"{url}/library/sections/{key}/refresh?{path}", headers).check()

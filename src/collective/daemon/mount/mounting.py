@@ -17,7 +17,7 @@ from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.system_calls import pidfd_open
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.log_files import open_log_file
+from collective.daemon.log_files import ERROR_MARK, open_log_file
 from collective.daemon.runtime import PROGRAM
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount import MountSettings, clean_stale, find_mount, real_directory
@@ -74,7 +74,7 @@ def _plain_lines(log_path: Path, start: int) -> list[str]:
     with log_path.open("rb") as log:
         log.seek(start)
         lines = log.read(MAX_REASON_BYTES).decode(errors="replace").splitlines()
-    before = takewhile(lambda line: not line.startswith("collective: "), lines)
+    before = takewhile(lambda line: not line.startswith(ERROR_MARK), lines)
     return [line for line in before if not line.startswith("{")]
 
 
@@ -104,8 +104,8 @@ def unmount(home: HomeFolder, directory: Path, *, lazy: bool = False) -> list[Un
 
 def _processes_of(home: HomeFolder, directory: Path) -> list[int]:
     """The numbers of this home's processes that serve a `real_directory`, or did so before; the newest is last."""
-    rows = [row for row in home.read_mounts() if real_directory(Path(str(row["directory"]))) == directory]
-    return sorted((int(str(row["pid"])) for row in rows), key=process_start)
+    rows = [row for row in home.read_mounts() if real_directory(Path(row["directory"])) == directory]
+    return sorted((row["pid"] for row in rows), key=process_start)
 
 
 def _check_continued(pids: Iterable[int], directory: Path) -> None:
