@@ -49,6 +49,13 @@ def test_lines_follow_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert verify_audit(read_audit(tmp_path)) == (len(kept), "")
 
 
+def test_a_copy_beside_the_log_is_no_part_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES", 1)
+    (tmp_path / "audit-2026-12-01.jsonl").write_text("{}\n")
+    AuditLog(tmp_path, ManualClock()).note("first")
+    assert [entry["event"] for entry in entries(tmp_path)] == ["first"]
+
+
 def test_what_was_changed_shows(tmp_path: Path) -> None:
     log = AuditLog(tmp_path, ManualClock())
     for number in range(5):

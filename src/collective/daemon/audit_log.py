@@ -323,7 +323,9 @@ def verify_audit(lines: Iterable[bytes]) -> tuple[int, str]:
 
 
 def _old_files(folder: Path) -> list[Path]:
-    return sorted(folder.glob("audit-*.jsonl"), key=_number)
+    """Not the copies that a user keeps beside them, such as audit-2026-12-01.jsonl."""
+    numbered = (path for path in folder.glob("audit-*.jsonl") if path.stem.partition("-")[2].isdecimal())
+    return sorted(numbered, key=_number)
 
 
 def _number(old_file: Path) -> int:
