@@ -17,6 +17,7 @@ import ifaddr
 import pytest
 from support.writing import Events
 from zeroconf import DNSAddress, DNSOutgoing, DNSPointer, DNSService, DNSText  # type: ignore[attr-defined]
+from zeroconf.asyncio import AsyncServiceInfo
 
 from collective.core.observe import SILENT
 from collective.daemon.mdns import (
@@ -24,6 +25,7 @@ from collective.daemon.mdns import (
     MAX_PLACES,
     SERVICE,
     LocalDiscovery,
+    _home,
     is_wanted,
     own_interfaces,
 )
@@ -252,3 +254,10 @@ async def test_the_asking_side(multicast: None) -> None:
         assert both == [["127.0.0.1:18101"]] * 2
     assert events.named("mdns.announced") == [{"addresses": "127.0.0.1"}]
     assert await alice.places("bob.media.collective") == []
+
+
+@pytest.mark.parametrize(("port", "is_listed"), [("8002", True), ("65536", False), ("\u0668", False), ("", False)])
+def test_a_home_without_a_valid_data_port_is_not_listed(port: str, is_listed: bool) -> None:
+    """One malformed address would end a `join` before any other home is asked."""
+    info = AsyncServiceInfo(SERVICE, f"bob.{SERVICE}", 8001, properties={"lane": port}, parsed_addresses=["127.0.0.1"])
+    assert (_home(info) is not None) is is_listed

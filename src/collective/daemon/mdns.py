@@ -15,6 +15,7 @@ import contextlib
 import ipaddress
 import logging
 import random
+import re
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,7 +38,7 @@ from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
 from collective.daemon.own_addresses import Address, NetworkNews, uplink_names
-from collective.net.endpoints import join_host_port
+from collective.net.endpoints import LAST_PORT, join_host_port
 
 SERVICE = "_collective._tcp.local."
 INSTANCE_CONTEXT = "collective 2026 mdns instance 1"
@@ -288,13 +289,14 @@ async def find_homes() -> list[AnnouncedHome]:
 
 def _home(info: AsyncServiceInfo) -> AnnouncedHome | None:
     texts = {name: (value or b"").decode(errors="replace") for name, value in info.properties.items()}
-    if not texts.get(b"lane", "").isdecimal() or not info.port:
+    data_port = texts.get(b"lane", "")
+    if not re.fullmatch("[0-9]{1,5}", data_port) or int(data_port) > LAST_PORT or not info.port:
         return None
     addresses = [ipaddress.ip_address(text) for text in info.parsed_addresses()]
-    hosts = [f"[{one}]" if one.version == 6 else str(one) for one in addresses if not one.is_link_local]
+    hosts = [str(one) for one in addresses if not one.is_link_local]
     return AnnouncedHome(
         member=texts.get(b"address", "").partition("@")[2],
         root=texts.get(b"root", ""),
-        calls=[f"{host}:{info.port}" for host in hosts],
-        data=[f"{host}:{texts[b'lane']}" for host in hosts],
+        calls=[join_host_port(host, info.port) for host in hosts],
+        data=[join_host_port(host, int(data_port)) for host in hosts],
     )
