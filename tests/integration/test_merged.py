@@ -259,12 +259,15 @@ def test_a_warmed_film_plays_rather_than_a_scanned_one(viewer: Home, tmp_path: P
 
 
 def test_warm_fetches_nested_datastores_wherever_they_show(federation: Federation, tmp_path: Path) -> None:
-    """At alice's, bob's /media/kids shows inside her /media, not inside his. At bob's it is counted once."""
+    """At alice's, bob's /media/kids shows inside her /media, not inside his. At bob's it is counted once.
+    `get` copies a folder as it shows, and names what it leaves out."""
     alice, bob = two_homes_with(federation, tmp_path, {"Up.mkv": FILM[:9000]})
     bob.ok("datastore", "create", "/media/kids", "--replicas", "1", "--yes")
     put(bob, tmp_path / "more", {"kids/Ponyo.mkv": BOBS})
     wait_for(lambda: alice.run("ls", "/media/kids/Ponyo.mkv@bob.media.collective").code == 0, "the film")
     for home in (alice, bob):
+        notes = home.ok("get", "/media@bob.media.collective", tmp_path / f"{home.name}-copy").err
+        assert (tmp_path / f"{home.name}-copy/kids").exists() != ("/media/kids@bob.media.collective" in notes)
         home.ok("mount", tmp_path / f"{home.name}-all", "--cache-dir", tmp_path / "cache", "--merged", "/media")
         warmed = json.loads(home.ok("warm", "/media@bob.media.collective", "--json").out)
         assert (warmed["files"], warmed["size_bytes"]) == (2, 9000 + len(BOBS))

@@ -17,7 +17,9 @@ from pathlib import Path
 
 from collective.catalog import Inline, Node, VersionReference, is_returning
 from collective.catalog.models import folder_entries
+from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import SEGMENT_BYTES
@@ -125,6 +127,7 @@ class _Copy:
             self._take(node, destination)
         else:
             await asyncio.to_thread(self._walk, node, destination)
+            self._note_datastores_elsewhere(node)
         progress = Progress(self._total_bytes, advance)
         for portion in portions(self._files, lambda file: file[0].size_bytes):
             self._ask_together(child for child, _ in portion)
@@ -165,6 +168,15 @@ class _Copy:
                         waiting.append((child, inside))
                 except (Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
+
+    def _note_datastores_elsewhere(self, top: Node) -> None:
+        """Where two members have the same path, the nested DataStores of one may show in the other's folder."""
+        reader = self._side.reader
+        for store in nested_datastores(reader, top):
+            assert top.store_id is not None
+            shown = reader.tree.shown_path(store)
+            if not path_covers(reader.tree.path_of(reader.store(top.store_id), top.number), shown):
+                self._result.left_out.add("left out, because it shows in another member's folder", os.fsdecode(shown))
 
     def _take(self, node: Node, target: Path) -> None:
         """A file or its further name, to be fetched; everything else that is no folder is made at once. Raises:
