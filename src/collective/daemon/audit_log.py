@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import os
 import time
 from collections import Counter
@@ -106,7 +105,7 @@ class AuditLog:
 
     def close(self) -> None:
         """Write what was only counted or buffered so far."""
-        self.sum_up(math.inf)
+        self.sum_up(0)
         if self._unwritten:
             self._append([])
 
@@ -174,7 +173,7 @@ class AuditLog:
             self._refused[key] = since, more + 1
             return False
         if len(self._refused) >= REMEMBERED:
-            self.sum_up(math.inf)
+            self.sum_up(0)
         self._refused[key] = self.clock.monotonic(), 0
         self.note("file.opened", by=caller, path=path(), outcome="refused")
         return True
@@ -183,7 +182,7 @@ class AuditLog:
         """Write how many refusals followed those that have a line, where they were counted for so long."""
         now = self.clock.monotonic()
         for key, (since, more) in list(self._refused.items()):
-            if now - since >= counted_seconds or counted_seconds == math.inf:
+            if now - since >= counted_seconds:
                 del self._refused[key]
                 if more:
                     self.note("files.refused", by=key[0], files=more)
