@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -81,6 +83,42 @@ def test_a_waiting_rename_does_not_replace_what_was_put_meanwhile(alice: Home, f
     film, conflict = sorted(mounted(alice, tmp_path).glob("film*"))
     assert film.read_bytes() == b"put meanwhile"
     assert conflict.stat().st_size == 15 * MIB
+
+
+def test_commands_do_not_take_a_file_as_current_whose_replacement_waits(
+    alice: Home, full: Path, tmp_path: Path
+) -> None:
+    with ThreadPoolExecutor() as threads:
+        copy = threads.submit(alice.run, "cp", "/media/film", "/media/copy")
+        for outcome in (alice.run("get", "/media/film", tmp_path / "got"), copy.result()):
+            assert outcome.code
+            assert "storage is full" in outcome.err
+    assert "copy" not in names(alice)
+    alice.ok("cp", "/media/large", "/media/copy")
+    alice.run("put", "--move", tmp_path / "got", "/media/film")
+    assert (tmp_path / "got").read_bytes() == b"old"
+
+
+def test_cp_and_get_wait_for_closed_files_only(alice: Home, tmp_path: Path) -> None:
+    put(alice, "folder/saved", b"old")
+    folder, node = mounted(alice, tmp_path) / "folder", alice.node_pid()
+    contents = {name: os.urandom(MIB) for name in ("saved", "new/inner/file")}
+    commands = [("cp", "-r", "/media/folder", "/media/copy"), ("get", "/media/folder", tmp_path / "got")]
+    with (folder / "open").open("wb", buffering=0) as file:
+        os.kill(node, signal.SIGSTOP)
+        try:
+            for name, content in contents.items():
+                (folder / name).parent.mkdir(parents=True, exist_ok=True)
+                (folder / name).write_bytes(content)
+            running = [subprocess.Popen(alice.command(*words), stderr=subprocess.PIPE) for words in commands]
+            for process in running:
+                assert b"waiting for a mount" in process.stderr.readline()
+        finally:
+            os.kill(node, signal.SIGCONT)
+        wait_for(lambda: file.write(b"more") and None not in [one.poll() for one in running], "the commands")
+    assert [(one.communicate()[1], one.returncode) for one in running] == [(b"", 0)] * 2
+    for copy in (folder.with_name("copy"), tmp_path / "got"):
+        assert {name: (copy / name).read_bytes() for name in contents} == contents
 
 
 def test_a_removal_passes_the_folders_times_that_wait_for_a_rename(alice: Home, full: Path) -> None:

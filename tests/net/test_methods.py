@@ -15,7 +15,7 @@ from collective.net.methods import COORDINATOR_DATA, GUEST, NODE_DATA, RPC, Meth
 from collective.wire import admission_pb2, lane_pb2
 
 ALICE = "alice.media.collective"
-ASKED_BY_COORDINATORS = {lane_pb2.LANE_RECALL, lane_pb2.LANE_CALL_BACK, lane_pb2.LANE_MEET_BACK}
+ASKED_BY_COORDINATORS = {lane_pb2.LANE_RECALL, lane_pb2.LANE_FLUSH, lane_pb2.LANE_CALL_BACK, lane_pb2.LANE_MEET_BACK}
 
 
 async def answer(caller: Any, head: bytes, body: memoryview) -> tuple[bytes, Sequence[bytes]]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
+from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
@@ -215,6 +216,8 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
     home = current_home()
     path, owner = path_and_owner(address, home.known_domains())
     to_stdout = destination == "-"
+    if unsent_reason := flush_mounts(home, path, owner) if at is None else "":
+        note(f"a mount cannot send its changes of {address}: {unsent_reason}")
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
         target = None if to_stdout else Path(destination)
         at_ns = None if at is None else int(at * 1e9)
@@ -229,6 +232,8 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
                 "this home's library is still coming back from the other homes: the folder has more files",
                 "run the same command again when `collective status` does not speak of it any more",
             )
+    if unsent_reason:
+        raise Unreachable("what was fetched lacks changes of a mount: files may be old, empty or missing", UNSENT_HINT)
 
 
 def _print_get(result: GetResult, destination: Path) -> None:

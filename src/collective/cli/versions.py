@@ -10,6 +10,7 @@ import click
 
 from collective.cli.arguments import check_number, current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
+from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
@@ -29,6 +30,8 @@ def cp(source: str, destination: str, recursive: bool) -> None:
     home = current_folder()
     home.check()
     source_path, destination_path, owner = places_of(home, source, destination, "fetch it and put it there")
+    if reason := flush_mounts(home, source_path, owner):
+        raise Unreachable(f"nothing was copied: a mount cannot send its changes of {source}: {reason}", UNSENT_HINT)
     change = control_pb2.CopyPath(source=source_path, destination=destination_path, owner=owner, recursive=recursive)
     commit(home, is_large=recursive, copy_path=change)
 

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from collective.catalog import DataStore, VersionReference
 from collective.mount.library_interface import Space
-from collective.wire import feed_pb2, submit_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 ReadPlain = Callable[[int, memoryview], Awaitable[None]]
 """Fill the view with the plain bytes from an offset on; exactly its length, never past the content's end.
@@ -77,6 +77,10 @@ class LeaseHolder(Protocol):
 
     async def give_up(self, store_id: bytes, inode: int) -> None:
         """A lease is recalled: return when nothing changes under it any more, and all that was changed is submitted."""
+        ...
+
+    async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
+        """Return when what was changed at these paths is submitted. Raises: why some of it is not."""
         ...
 
     def waiting_bytes(self) -> int:

@@ -38,6 +38,7 @@ from collective.mount.writeback.dirty_files import DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import StorageNeed
 from collective.mount.writeback.unsent import describe
+from collective.wire import control_pb2
 
 DRAIN_SECONDS = 8.0
 """How long an unmount waits for what is not sent yet; the rest stays in the journal for the next mount."""
@@ -131,6 +132,9 @@ class Writer:
         numbers = {(file.store_id, file.ino & NUMBER_MASK): number for file, number in self.stuck.numbers().items()}
         first = islice(self.write_back.unsent(), limit)
         return describe(first, self._library, self.view.store, self.view.place_of, numbers)
+
+    async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
+        await self.write_back.flush_paths(self._library, request)
 
     def refresh(self) -> None:
         """Call it after the database changed."""

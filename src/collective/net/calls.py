@@ -122,6 +122,7 @@ LEASE_OWN_NUMBERS = BodyMethod(
 BEGIN_UPLOAD = BodyMethod(lane_pb2.LANE_BEGIN_UPLOAD, control_pb2.BeginUploadRequest, control_pb2.BeginUploadReply)
 AWAIT_LEVEL = BodyMethod(lane_pb2.LANE_AWAIT_LEVEL, control_pb2.AwaitLevelRequest, control_pb2.AwaitLevelReply)
 CLAIM = BodyMethod(lane_pb2.LANE_CLAIM, lane_pb2.ClaimRequest, lane_pb2.ClaimReply)
+FLUSH = BodyMethod(lane_pb2.LANE_FLUSH, control_pb2.FlushMountsRequest, control_pb2.FlushMountsReply)
 RESERVE_NAME = BodyMethod(lane_pb2.LANE_RESERVE_NAME, submit_pb2.ReserveNameRequest, submit_pb2.ReserveNameReply)
 
 PEER_CONNECT = PeerMethod(

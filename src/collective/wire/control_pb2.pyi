@@ -2575,6 +2575,56 @@ class RetryPendingReply(_message.Message):
 Global___RetryPendingReply: _TypeAlias = RetryPendingReply  # noqa: Y015
 
 @_typing.final
+class FlushMountsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATHS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    RECURSIVE_FIELD_NUMBER: _builtins.int
+    OPEN_FILES_FIELD_NUMBER: _builtins.int
+    owner: _builtins.str
+    recursive: _builtins.bool
+    """also everything below them, and however long the uploads take"""
+    open_files: _builtins.bool
+    """also files that a program is still writing"""
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        paths: _abc.Iterable[_builtins.bytes] | None = ...,
+        owner: _builtins.str = ...,
+        recursive: _builtins.bool = ...,
+        open_files: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushMountsRequest: _TypeAlias = FlushMountsRequest  # noqa: Y015
+
+@_typing.final
+class FlushMountsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNSENT_REASON_FIELD_NUMBER: _builtins.int
+    unsent_reason: _builtins.str
+    def __init__(
+        self,
+        *,
+        unsent_reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unsent_reason", b"unsent_reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushMountsReply: _TypeAlias = FlushMountsReply  # noqa: Y015
+
+@_typing.final
 class AwaitLevelRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

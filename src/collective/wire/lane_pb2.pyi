@@ -56,6 +56,8 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     """the right to change one directory from memory"""
     LANE_RECALL: _LaneMethod.ValueType  # 15
     """asked BY the coordinator: give such a lease up, answered when it is"""
+    LANE_FLUSH: _LaneMethod.ValueType  # 50
+    """asked BY the coordinator; body: FlushMountsRequest; reply body: its reply (control.proto)"""
     LANE_RENEW: _LaneMethod.ValueType  # 16
     """all leases of this connection, once a second; also tells the space left"""
     LANE_BEGIN_UPLOAD: _LaneMethod.ValueType  # 17
@@ -150,6 +152,8 @@ LANE_LEASE_DIRECTORY: LaneMethod.ValueType  # 14
 """the right to change one directory from memory"""
 LANE_RECALL: LaneMethod.ValueType  # 15
 """asked BY the coordinator: give such a lease up, answered when it is"""
+LANE_FLUSH: LaneMethod.ValueType  # 50
+"""asked BY the coordinator; body: FlushMountsRequest; reply body: its reply (control.proto)"""
 LANE_RENEW: LaneMethod.ValueType  # 16
 """all leases of this connection, once a second; also tells the space left"""
 LANE_BEGIN_UPLOAD: LaneMethod.ValueType  # 17

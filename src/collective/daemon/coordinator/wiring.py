@@ -161,6 +161,7 @@ class CoordinatorServices:
             "ListVersions": paths.list_versions,
             "ListPending": paths.list_pending,
             "DiscardPending": paths.discard_pending,
+            "FlushMounts": paths.flush_mounts,
             "RetryPending": paths.retry_pending,
             "Status": self.status.status,
             "CheckReach": reach.ask_all,

@@ -43,6 +43,7 @@ from collective.net.calls import (
     AWAIT_LEVEL,
     BEGIN_UPLOAD,
     CLAIM,
+    FLUSH,
     LEASE_DIRECTORY,
     LEASE_OWN_NUMBERS,
     RECALL,
@@ -245,7 +246,10 @@ class CoordinatorClient:
         return self._connection
 
     async def _connect(self, holder: LeaseHolder) -> DataConnection:
-        handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(partial(self._recalled, holder))}
+        handlers: Mapping[int, DataHandler] = {
+            RECALL.number: RECALL.answered_by(partial(self._recalled, holder)),
+            FLUSH.number: FLUSH.answered_by(partial(_flush, holder)),
+        }
         self._connection = connection = await dial_own_coordinator(self._side, handlers)
         self.session += 1
         await self._claim(connection, list(holder.to_claim()))
@@ -355,6 +359,16 @@ class CoordinatorClient:
             raise Refused("that lease ended with its connection")
         await holder.give_up(request.store_id, request.inode)
         return lane_pb2.RecallReply()
+
+
+async def _flush(
+    holder: LeaseHolder, caller: DataCaller, request: control_pb2.FlushMountsRequest
+) -> control_pb2.FlushMountsReply:
+    try:
+        await holder.flush_paths(request)
+    except CollectiveError as error:
+        return control_pb2.FlushMountsReply(unsent_reason=error.message)
+    return control_pb2.FlushMountsReply()
 
 
 @contextmanager

@@ -123,6 +123,12 @@ class Schedule:
         """Added and not finished."""
         return len(self._entries)
 
+    def __contains__(self, ticket: int) -> bool:
+        return ticket in self._entries
+
+    def items(self) -> Iterator[tuple[int, Keys]]:
+        return ((ticket, entry.keys) for ticket, entry in self._entries.items())
+
     @property
     def takeable_count(self) -> int:
         return len(self._takeable)

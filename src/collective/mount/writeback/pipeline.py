@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from types import TracebackType
 
+from collective.catalog import Reader
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
@@ -32,12 +33,13 @@ from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
+from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import take_up
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, Queued, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import Unsent
 from collective.mount.writeback.uploads import Pace, Uploads
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 SYNC_SECONDS = 5.0
 TICK_SECONDS = 1.0
@@ -460,6 +462,57 @@ class WriteBack:
                 queue.check_sending()
             if self._contents.is_stalled(queue, max(tickets), is_late=now() >= deadline):
                 raise Unreachable("an earlier change waits for its upload", "see `collective pending`")
+
+        await queue.finished(tickets, check)
+
+    async def flush_paths(self, library: Reader, request: control_pb2.FlushMountsRequest) -> None:
+        """Return when the home's database shows what programs have done so far at a command's paths. What they do
+        meanwhile is not waited for. Raises: why some of it is not sent."""
+        last_seq = self.journal.last_seq
+        last_tickets = {store_id: queue.schedule.last for store_id, queue in self._queues.items()}
+        while len(self.dirty) or any(map(len, self._queues.values())):
+            scope = PathScope(library, request)
+            files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_inode(file.ino)]
+            due = [file for file in files if request.open_files or not file.writers]
+            for file in due:
+                if file.unsent_since < math.inf or not self._contents.is_under_way(file.ino):
+                    self._contents.ask(file, last=not file.writers)
+            flushes = [flush for file in files for flush in self._contents.flushes_of(file.ino)]
+            for store_id, queue in self._queues.items():
+                tickets = scope.tickets(store_id, queue, last_tickets.get(store_id, 0))
+                tickets += [
+                    one.item.ticket for one in flushes if one.queue is queue and one.item.ticket in queue.schedule
+                ]
+                if tickets:
+                    break
+            else:
+                if due:  # damaged or refused
+                    raise Unreachable(self.trouble or "a content cannot be sent")
+                return
+            if request.recursive:
+                await self._finished_unless_failing(queue, tickets, files)
+            else:
+                await self._finished_unless_stalled(queue, tickets, is_patient=True)
+
+    def _was_saved(self, file: DirtyFile, upto: int) -> bool:
+        """Whether a file that the library has was changed up to the journal's record `upto`, and that is to be sent."""
+        if self._is_removed(file) or file.for_recovery or self.is_new(file.store_id, file.ino & NUMBER_MASK):
+            return False
+        return bool(file.records) and file.records[0] <= upto
+
+    async def _finished_unless_failing(self, queue: StoreQueue, tickets: Sequence[int], files: list[DirtyFile]) -> None:
+        """Waits for uploads however long they take. Raises: Unreachable when those of `files`, or all of the queue,
+        have been failing for UPLOAD_SECONDS."""
+        now = asyncio.get_running_loop().time
+        worked_at, inos = now(), {file.ino for file in files}
+
+        def check() -> None:
+            nonlocal worked_at
+            is_stuck = queue.failure is not None or (queue.is_idle and not self._contents.is_uploading(queue))
+            if not is_stuck and self._contents.waiting.keys().isdisjoint(inos):
+                worked_at = now()
+            elif now() >= worked_at + UPLOAD_SECONDS:
+                raise Unreachable(self.trouble or "an earlier change waits for its upload")
 
         await queue.finished(tickets, check)
 

@@ -14,23 +14,22 @@ import contextlib
 import errno
 import posixpath
 import stat
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from shlex import quote
 
 from blake3 import blake3
+from google.protobuf.message import Message
 
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
-from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests import planners, versions
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
-from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, member_identity
-from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named, shown
 from collective.transfer.time_slices import in_slices
@@ -45,7 +44,6 @@ OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 NOTES_TOLD = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
-_Level = list[tuple[Node, list[bytes]]]  # nodes of one depth, each with the paths that go on from it
 
 
 @dataclass(frozen=True)
@@ -73,7 +71,7 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
-        await self._recall_along(store, [request.path], owner, insists=False)
+        await self._flush([request.path], owner or "", is_put=True)
         find = self.catalog.reader.tree.find
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
@@ -83,23 +81,22 @@ class PathChangeService:
             reply.current_version_id = standing.version_id or b""
         return reply
 
-    async def _recall_along(
-        self, store: DataStore, paths: Sequence[bytes], owner: str | None, *, insists: bool
-    ) -> None:
-        """Have this home's mounts send what they changed at and above these paths. A command would otherwise change a
-        file, or find it stored, that a mount has already removed or renamed. It goes down level by level,
-        since what a mount sends may put another folder at a path. Raises: Unreachable, if it `insists`."""
-        leases, tree = self.submit.leases, self.catalog.reader.tree
-        is_unleased = store.owner != self.catalog.own_domain and leases.has_mounts  # they lease only files there
-        if not store.readable or not (is_unleased or leases.may_have_unsent(store.feed_id)):
-            return
-        level = await asyncio.to_thread(_top_level, tree, store, paths, owner)
-        while level:
-            if is_unleased:
-                await leases.recall_unleased([(store.feed_id, node.number) for node, _ in level if node.is_directory])
-            inodes = [(store.feed_id, node.number) for node, _ in level]
-            async with leases.changing(None, inodes, compare_and_set=insists):
-                level = await asyncio.to_thread(_next_level, tree, level)
+    async def flush_mounts(
+        self, caller: Caller, request: control_pb2.FlushMountsRequest
+    ) -> control_pb2.FlushMountsReply:
+        request.owner = self._owner(request.owner)
+        return control_pb2.FlushMountsReply(unsent_reason=await self.submit.leases.flush_mounts(request))
+
+    async def _flush(self, paths: Sequence[bytes], owner: str, *, is_put: bool, insists: bool = False) -> bool:
+        """Whether this home's mounts have sent what they changed at these paths. A command would otherwise change a
+        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
+        request = control_pb2.FlushMountsRequest(paths=paths, owner=owner, open_files=is_put)
+        try:
+            return not await self.submit.leases.flush_mounts(request)
+        except Unreachable:
+            if insists:
+                raise
+            return False
 
     # ------------------------------------------------------------ changes
 
@@ -126,9 +123,8 @@ class PathChangeService:
             return reply
         asked = getattr(request, request.WhichOneof("change") or "")
         files = [file.path for file in _files_of(request)]
-        folders = [posixpath.dirname(getattr(asked, name, b"")) for name in ("path", "source", "destination")]
         insists = bool(files) and self.submit.commits(store)
-        await self._recall_along(store, files or folders, asked.owner or None, insists=insists)
+        is_flushed = await self._flush(files or _paths_of(asked), asked.owner, is_put=bool(files), insists=insists)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
@@ -139,8 +135,8 @@ class PathChangeService:
         for attempt in range(TRIES):
             try:
                 if self.submit.commits(store):
-                    return await self._commit_here(request, actor)
-                return await self._ask_owner(request, store, actor)
+                    return await self._commit_here(request, actor, is_flushed=is_flushed)
+                return await self._ask_owner(request, store, actor, is_flushed=is_flushed)
             except _NothingDone as missed:
                 if attempt == TRIES - 1:
                     raise Conflict(missed.message, behind or "it is being changed right now; try again") from None
@@ -199,10 +195,12 @@ class PathChangeService:
         )
         return Plan(store, [submit_pb2.StagedOperation(operation=operation)])
 
-    async def _commit_here(self, request: control_pb2.CommitRequest, actor: str) -> control_pb2.CommitReply:
+    async def _commit_here(
+        self, request: control_pb2.CommitRequest, actor: str, *, is_flushed: bool
+    ) -> control_pb2.CommitReply:
         """Commit to an own DataStore. Raises: _NothingDone when none of the plan's operations fits any more."""
         plan = await self._plan(request, actor)
-        is_unsettled = outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
+        is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
         reply = _reply(request, plan.store)
         reply.changes = len(plan.changes)
         await self._ask(plan, _parts(plan), reply)
@@ -213,7 +211,7 @@ class PathChangeService:
         return reply
 
     async def _ask_owner(
-        self, request: control_pb2.CommitRequest, store: DataStore, actor: str
+        self, request: control_pb2.CommitRequest, store: DataStore, actor: str, *, is_flushed: bool
     ) -> control_pb2.CommitReply:
         """Ask the owner of another member's DataStore, or of an own unverified one; queue what cannot be asked now.
         Wait for the owner's answer while it may come soon; what it refuses then is not kept.
@@ -222,7 +220,7 @@ class PathChangeService:
         """
         reply = _reply(request, store)
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
-            is_unsettled = outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
+            is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
             reply.changes = len(plan.changes)
             left = _parts(plan)
@@ -359,29 +357,12 @@ def _parts(plan: Plan) -> deque[slice]:
     return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
 
 
-def _top_level(tree: JoinedTree, store: DataStore, paths: Sequence[bytes], owner: str | None) -> _Level:
-    """The root of a DataStore, with those of the paths that lie in it."""
-    inside = []
-    for path in paths:
-        with contextlib.suppress(NotFound):
-            found, rest = tree.datastore_at(path, owner)
-            if found.feed_id == store.feed_id:
-                inside.append(rest)
-    return [(tree.get(located(store, ROOT_NUMBER)), inside)] if inside else []
-
-
-def _next_level(tree: JoinedTree, level: _Level) -> _Level:
-    """The nodes that the first names of the paths lead to; each name is looked up once."""
-    children = []
-    for folder, paths in level:
-        by_name = defaultdict(list)
-        for path in filter(None, paths):
-            name, _, rest = path.lstrip(b"/").partition(b"/")
-            by_name[name].append(rest)
-        for name, below in by_name.items() if folder.is_directory else ():
-            with contextlib.suppress(NotFound, Refused):
-                children.append((tree.lookup(folder.ino, name), below))
-    return children
+def _paths_of(change: Message) -> list[bytes]:
+    """The paths that a change may read or write; a destination may be the folder that takes the source."""
+    source = getattr(change, "source", b"") or getattr(change, "path", b"")
+    if destination := getattr(change, "destination", b""):
+        return [source, destination, posixpath.join(destination, posixpath.basename(source))]
+    return [source]
 
 
 def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFile]:

@@ -16,27 +16,28 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Unreachable
+from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
-from collective.core.tasks import Tasks, is_set_within, run_all
-from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
+from collective.core.tasks import Tasks, end_all, is_set_within, run_all
+from collective.net.calls import CLAIM, FLUSH, LEASE_DIRECTORY, RECALL, RENEW
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes.lease_table import REST_TERM_SECONDS, TERM_SECONDS, Directory, LeaseTable
 from collective.transfer.writes.orphaned_journals import OrphanedJournals
-from collective.wire import lane_pb2
+from collective.wire import control_pb2, lane_pb2
 
 OLDEST_SECONDS = 3600.0  # the free space is as good as unknown then, as it is before a node was asked
 WAIT_SECONDS = 2.0  # a request for a lease is answered after this long, granted or not
 RETRY_MILLISECONDS = 20
 COMPARE_AND_SET_WAIT_SECONDS = 10.0
 RECALL_SECONDS = 15.0  # a holder that renews and does not answer for so long has its connection cut
+FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fail
 STOP_SECONDS = 2.0
 _SESSION = "lease session"
 
@@ -209,29 +210,37 @@ class LeaseService:
             self.table.finish(touched)
             self._wake()
 
-    def may_have_unsent(self, store_id: bytes) -> bool:
-        """Whether a mount, running or dead, may have changes of a DataStore in its journal alone."""
-        now = self._clock.monotonic()
-        is_leased = any(leased == store_id for _, (leased, _) in self.table.all_held(now))
-        return is_leased or bool(self.orphaned_journals.open) or now < self.table.quiet_until
+    async def flush_mounts(self, request: control_pb2.FlushMountsRequest) -> str:
+        """Have all mounts, and the recovery processes of dead ones, send what they changed at some paths. Returns why
+        some of it stays unsent, else "". Raises: Unreachable when that is not known."""
+        while True:
+            async with self.changing(None, (), compare_and_set=True):  # waits for those that are about to connect
+                asked = dict(self._connections)
+                reasons = await run_all(self._flush(*mount, request) for mount in asked.items())
+            if asked.keys() <= self._connections.keys():  # else a journal may have passed to another process
+                return next(filter(None, reasons), "")
 
-    @property
-    def has_mounts(self) -> bool:
-        """Whether a mount, or the recovery process of one, is connected."""
-        return bool(self._connections)
-
-    async def recall_unleased(self, directories: Sequence[Directory]) -> None:
-        """Have every mount send what it changed in directories of another member's DataStore, for which it takes no
-        lease. A mount that does not answer is passed over, like a holder whose lease has lapsed."""
-
-        async def ask(connection: DataConnection) -> None:
-            with suppress(CollectiveError):
-                for store_id, inode in directories:
-                    request = lane_pb2.RecallRequest(store_id=store_id, inode=inode)
-                    await RECALL.ask(connection, request, COMPARE_AND_SET_WAIT_SECONDS)
-
-        now = self._clock.monotonic()
-        await run_all(ask(one) for session, one in self._connections.items() if self.table.lapses_in(session, now))
+    async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
+        """Passes over a mount that is too old to know the call, or was suspended while it rested."""
+        seconds = FLUSH_SECONDS if request.recursive else RECALL_SECONDS
+        call = asyncio.ensure_future(FLUSH.ask(connection, request, seconds))
+        try:
+            while not call.done() and (left := self.table.lapses_in(session, self._clock.monotonic())):
+                await asyncio.wait({call}, timeout=left)
+            rests = self._renewals.get(session, lane_pb2.RenewRequest()).rests
+            if request.recursive and not rests:  # a busy machine is no reason to fail
+                await asyncio.wait({call}, timeout=COMPARE_AND_SET_WAIT_SECONDS)
+            if call.done():
+                return call.result().unsent_reason
+            return "" if rests else "its process is suspended or hangs"
+        except CollectiveError as error:
+            while connection.is_closed and session in self._connections:
+                await self._changed.wait()
+            if isinstance(error, Refused) or connection.is_closed:
+                return ""
+            raise Unreachable("a mount of this home does not answer", "try again in a moment") from error
+        finally:
+            await end_all([call])
 
     def is_left_alone(self, directory: Directory) -> bool:
         """Whether no mount has made names in the directory from memory, or is about to."""
