@@ -615,7 +615,12 @@ def test_put_comes_after_an_unsent_removal_in_a_friends_datastore(federation: Fe
         (top / "film").write_bytes(os.urandom(50_000))
         (top / "folder/file").unlink()
         bob.ok("put", "--move", source, "/media/folder/file")
+        bob.ok("mkdir", "/media/tree")
+        (top / "film-2").write_bytes(os.urandom(50_000))
+        (top / "tree/inner").mkdir()
+        bob.ok("rm", "-r", "/media/tree")
     finally:
         os.kill(node, signal.SIGCONT)
     bob.ok("umount", top.parent)
     assert bob.ok("ls", "/media/folder").out.split() == ["file"]
+    assert [name.rstrip("/") for name in bob.ok("ls", "/media").out.split()] == ["film", "film-2", "folder"]

@@ -21,7 +21,7 @@ UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy 
 def flush_mounts(home: HomeFolder, path: bytes, owner: str) -> str:
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
     lacks some of that, else ""; prints a note where that is not known."""
-    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True)
+    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=True)
 
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:

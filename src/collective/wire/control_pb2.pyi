@@ -2582,11 +2582,14 @@ class FlushMountsRequest(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     RECURSIVE_FIELD_NUMBER: _builtins.int
     OPEN_FILES_FIELD_NUMBER: _builtins.int
+    AWAITS_UPLOADS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     recursive: _builtins.bool
-    """also everything below them, and however long the uploads take"""
+    """also everything below them"""
     open_files: _builtins.bool
     """also files that a program is still writing"""
+    awaits_uploads: _builtins.bool
+    """however long they take, unless they fail"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -2596,10 +2599,11 @@ class FlushMountsRequest(_message.Message):
         owner: _builtins.str = ...,
         recursive: _builtins.bool = ...,
         open_files: _builtins.bool = ...,
+        awaits_uploads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_uploads", b"awaits_uploads", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

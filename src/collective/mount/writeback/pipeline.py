@@ -489,7 +489,7 @@ class WriteBack:
                 if due:  # damaged or refused
                     raise Unreachable(self.trouble or "a content cannot be sent")
                 return
-            if request.recursive:
+            if request.awaits_uploads:
                 await self._finished_unless_failing(queue, tickets, files)
             else:
                 await self._finished_unless_stalled(queue, tickets, is_patient=True)

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from shlex import quote
 
 from blake3 import blake3
-from google.protobuf.message import Message
 
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
@@ -71,7 +70,7 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
-        await self._flush([request.path], owner or "", is_put=True)
+        await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner, open_files=True))
         find = self.catalog.reader.tree.find
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
@@ -87,10 +86,9 @@ class PathChangeService:
         request.owner = self._owner(request.owner)
         return control_pb2.FlushMountsReply(unsent_reason=await self.submit.leases.flush_mounts(request))
 
-    async def _flush(self, paths: Sequence[bytes], owner: str, *, is_put: bool, insists: bool = False) -> bool:
+    async def _flush(self, request: control_pb2.FlushMountsRequest, *, insists: bool = False) -> bool:
         """Whether this home's mounts have sent what they changed at these paths. A command would otherwise change a
         file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
-        request = control_pb2.FlushMountsRequest(paths=paths, owner=owner, open_files=is_put)
         try:
             return not await self.submit.leases.flush_mounts(request)
         except Unreachable:
@@ -121,10 +119,8 @@ class PathChangeService:
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
             return reply
-        asked = getattr(request, request.WhichOneof("change") or "")
-        files = [file.path for file in _files_of(request)]
-        insists = bool(files) and self.submit.commits(store)
-        is_flushed = await self._flush(files or _paths_of(asked), asked.owner, is_put=bool(files), insists=insists)
+        insists = bool(_files_of(request)) and self.submit.commits(store)
+        is_flushed = await self._flush(_flush_before(request), insists=insists)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
@@ -278,6 +274,7 @@ class PathChangeService:
         self, caller: Caller, request: control_pb2.ListVersionsRequest
     ) -> control_pb2.ListVersionsReply:
         owner = self._owner(request.owner)
+        await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner))
         found = await asyncio.to_thread(versions.list_versions, self.catalog.writer, request.path, owner)
         return control_pb2.ListVersionsReply(versions=found)
 
@@ -357,12 +354,17 @@ def _parts(plan: Plan) -> deque[slice]:
     return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
 
 
-def _paths_of(change: Message) -> list[bytes]:
-    """The paths that a change may read or write; a destination may be the folder that takes the source."""
-    source = getattr(change, "source", b"") or getattr(change, "path", b"")
-    if destination := getattr(change, "destination", b""):
-        return [source, destination, posixpath.join(destination, posixpath.basename(source))]
-    return [source]
+def _flush_before(request: control_pb2.CommitRequest) -> control_pb2.FlushMountsRequest:
+    """Covers what the change may read or write."""
+    kind = request.WhichOneof("change") or ""
+    change = getattr(request, kind)
+    if files := _files_of(request):
+        return control_pb2.FlushMountsRequest(paths=[file.path for file in files], owner=change.owner, open_files=True)
+    paths = [change.source if kind in ("move_path", "copy_path") else change.path]
+    if destination := getattr(change, "destination", b""):  # it may be the folder that takes the source
+        paths += [destination, posixpath.join(destination, posixpath.basename(paths[0]))]
+    recursive = kind in ("remove_path", "check_removal", "restore_removed")
+    return control_pb2.FlushMountsRequest(paths=paths, owner=change.owner, recursive=recursive)
 
 
 def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFile]:

@@ -222,13 +222,13 @@ class LeaseService:
 
     async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
         """Passes over a mount that is too old to know the call, or was suspended while it rested."""
-        seconds = FLUSH_SECONDS if request.recursive else RECALL_SECONDS
+        seconds = FLUSH_SECONDS if request.awaits_uploads else RECALL_SECONDS
         call = asyncio.ensure_future(FLUSH.ask(connection, request, seconds))
         try:
             while not call.done() and (left := self.table.lapses_in(session, self._clock.monotonic())):
                 await asyncio.wait({call}, timeout=left)
             rests = self._renewals.get(session, lane_pb2.RenewRequest()).rests
-            if request.recursive and not rests:  # a busy machine is no reason to fail
+            if request.awaits_uploads and not rests:  # a busy machine is no reason to fail
                 await asyncio.wait({call}, timeout=COMPARE_AND_SET_WAIT_SECONDS)
             if call.done():
                 return call.result().unsent_reason
