@@ -218,3 +218,13 @@ def test_what_an_earlier_version_took_unchecked_is_cleared(forger: Forger, bob: 
     bob = forger.federation.restart("bob")
     assert [store.path for store in bob.reader.datastores()] == [b"/media", b"/mallory"]
     assert tree_of(bob).keys() == {b"/media", b"/media/film", b"/mallory"}
+
+
+def test_a_damaged_signing_certificate_ends_no_feed(forger: Forger, alice: Catalog) -> None:
+    der = alice.database.value("SELECT certificate FROM signing_keys WHERE domain = ?", forger.domain)
+    operation = feed_pb2.MemberOperation()
+    operation.signing_key.certificate = der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020106"), 1)
+    forger.say(body=feed_pb2.MemberBody(operations=[operation]).SerializeToString())
+    forger.define(path=b"/music")
+    forger.tell()
+    assert alice.reader.tree.datastore_at(b"/music")[0].owner == forger.domain

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
 import socket
 import ssl
 import struct
@@ -10,7 +12,7 @@ import struct
 import pytest
 from support.clocks import ManualClock
 
-from collective.core.errors import Unreachable
+from collective.core.errors import Corrupt, Unreachable
 from collective.net.data import guests
 from collective.net.data.guests import MAX_QUESTION_BYTES, QUESTIONS_PER_MINUTE, GuestService, ask_as_guest
 from collective.net.tls import server_context
@@ -86,3 +88,23 @@ async def test_a_home_that_hangs_after_the_handshake_costs_no_more_than_the_time
     with pytest.raises(Unreachable, match="did not answer in time"):
         await asking
     assert done
+
+
+async def test_a_server_with_a_damaged_certificate_is_named_and_hung_up_on(federation) -> None:
+    credentials = copy.copy(federation.credentials("alice", "coord"))
+    der = ssl.PEM_cert_to_DER_cert(credentials.root_pem.decode())
+    unknown_version = der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020106"), 1)
+    credentials.chain_pem += ssl.DER_cert_to_PEM_cert(unknown_version).encode()
+    context = server_context(credentials)
+
+    def serve_until_closed() -> None:
+        with listener.accept()[0] as accepted, contextlib.suppress(ConnectionError, ssl.SSLError):
+            accepted.settimeout(5)
+            with context.wrap_socket(accepted, server_side=True) as connection:
+                assert connection.recv(1) == b""
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        serving = asyncio.create_task(asyncio.to_thread(serve_until_closed))
+        with pytest.raises(Corrupt, match=r"the home at .* no certificate that can be read"):
+            await ask_as_guest(*listener.getsockname(), b"who are you")
+        await serving

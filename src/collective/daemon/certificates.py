@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.clock import Clock
@@ -20,6 +19,7 @@ from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
 from collective.core.sizes import format_span
 from collective.identity import Credentials, TrustStore, save_certificate
+from collective.identity.certificates import parse_certificate
 from collective.identity.renewal import sign_renewal, take_authorities
 from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
@@ -60,8 +60,8 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
     """Get new certificates into the identity `directory` and take them over, when these do not count; whether it did.
     `places`: where the coordinator may be.
 
-    Earlier releases answer at the next port alone. Raises: Unreachable, Refused, Misconfigured (this machine's clock is
-    wrong).
+    Earlier releases answer at the next port alone. Raises: Unreachable, Refused, Corrupt, Misconfigured (this
+    machine's clock is wrong).
     """
     if credentials.count(clock.wall()):
         return False
@@ -86,7 +86,7 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
 
 
 def take_renewed(credentials: Credentials, directory: Path, certificate_der: bytes) -> None:
-    """Use a renewed certificate from now on, and save it. Raises: Refused when it is for another key or component."""
-    renewed = x509.load_der_x509_certificate(certificate_der)
+    """Use a renewed certificate from now on, and save it. Raises: Corrupt, Refused (another key or component)."""
+    renewed = parse_certificate(certificate_der, "the renewed certificate")
     credentials.take_over(renewed)
     save_certificate(directory / f"{credentials.identity.address.local_part}.crt", renewed)

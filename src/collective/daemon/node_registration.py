@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -25,6 +24,7 @@ from collective.core.tasks import is_set_within
 from collective.daemon.certificates import renew_if_ended, take_renewed
 from collective.daemon.coordinator_calls import over_network
 from collective.identity import Credentials, TrustStore, can_renew, is_due
+from collective.identity.certificates import parse_certificate
 from collective.identity.renewal import take_authorities
 from collective.net.calls import REGISTER_NODE
 from collective.net.data.connection import DataConnection
@@ -207,11 +207,7 @@ def _is_hidden_from(host: str, coordinator: str) -> bool:
 
 def _signing_key(certificate_der: bytes, credentials: Credentials) -> Ed25519PublicKey:
     """The key of a signing certificate that our own member CA issued. Raises: Corrupt."""
-    certificate = x509.load_der_x509_certificate(certificate_der)
-    try:
-        certificate.verify_directly_issued_by(credentials.member_ca)
-    except Exception as error:
-        raise Corrupt("the coordinator's signing certificate is not from this member's CA") from error
+    certificate = parse_certificate(certificate_der, "the coordinator's signing certificate", credentials.member_ca)
     key = certificate.public_key()
     if not isinstance(key, Ed25519PublicKey):
         raise Corrupt("the coordinator's signing certificate holds no Ed25519 key")

@@ -8,8 +8,6 @@ as after a lost database.
 
 from __future__ import annotations
 
-from cryptography import x509
-
 from collective.admission.join_by_code import request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
 from collective.core.clock import Clock
@@ -17,6 +15,7 @@ from collective.core.errors import Corrupt, Refused
 from collective.daemon.founding import Reachability, configure
 from collective.daemon.home import Home
 from collective.daemon.joining import KnownCode, place_as_endpoint
+from collective.identity.certificates import parse_certificate
 from collective.identity.recovery_words import recovery_key
 
 
@@ -38,9 +37,9 @@ async def recover_home(home: Home, code: KnownCode, words: tuple[str, ...], reac
     recovery = (await code.redeem(request_to_recover(code.keys, offer))).recovery
     backup = open_backup(words_key, recovery.encrypted, terms.member_domain)
     try:
-        member_ca = x509.load_der_x509_certificate(recovery.member_ca_certificate)
-    except ValueError as error:
-        raise Corrupt("the certificate in the answer is broken", "ask for a new code, and try again") from error
+        member_ca = parse_certificate(recovery.member_ca_certificate, "the certificate in the answer")
+    except Corrupt as error:
+        raise Corrupt(error.message, "ask for a new code, and try again") from error
     with home.being_made(recovering=True) as made_home:
         furnish_again(made_home.identity, backup, (offer.root, offer.current_root), member_ca, clock.wall())
         if not keeps_config:

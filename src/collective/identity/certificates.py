@@ -34,7 +34,7 @@ X509_ERRORS = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""What `cryptography` raises for a damaged certificate or request; they have no common base."""
+"""What `cryptography` raises for a damaged certificate, request or key; they have no common base."""
 
 
 class ComponentKind(StrEnum):
@@ -99,6 +99,20 @@ def federation_extensions(
         (OID_CAPABILITIES, ",".join(sorted(capabilities))),
     )
     return [x509.UnrecognizedExtension(oid, encode_text(text)) for oid, text in texts if text]
+
+
+def parse_certificate(der: bytes, what: str, issuer: x509.Certificate | None = None) -> x509.Certificate:
+    """A certificate with readable key and dates, signed by `issuer` if given. Raises: Corrupt, which names `what`."""
+    problem = "cannot be read"
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        _ = certificate.public_key(), valid_from(certificate), valid_until(certificate)  # parsed on first use
+        if issuer is not None:
+            problem = "is not signed by its certificate authority"
+            certificate.verify_directly_issued_by(issuer)
+    except X509_ERRORS as error:
+        raise Corrupt(f"{what} {problem}") from error
+    return certificate
 
 
 def read_text_extension(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> str:

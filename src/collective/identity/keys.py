@@ -129,7 +129,7 @@ def load_private_key(path: Path) -> PrivateKey:
     raw = read_private(path)
     try:
         key = load_pem_private_key(raw, None)
-    except (ValueError, TypeError) as error:
+    except X509_ERRORS as error:
         raise Misconfigured(f"{path} holds no private key that can be read") from error
     if not isinstance(key, Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey):
         raise Misconfigured(f"{path} holds a key of a type that is not used here")
@@ -152,7 +152,9 @@ def save_certificate(path: Path, certificate: x509.Certificate) -> None:
 def load_certificate(path: Path) -> x509.Certificate:
     """The first certificate of a PEM file. Raises: Misconfigured."""
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        certificate.public_key()  # parsed on first use
+        return certificate
     except FileNotFoundError:
         raise Misconfigured(f"{path} is missing", "restore it from a backup of the home") from None
     except (OSError, *X509_ERRORS) as error:

@@ -17,9 +17,10 @@ from typing import Any, cast
 
 from cryptography import x509
 
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.system_calls import memfd_create
 from collective.identity import Credentials, TrustStore
+from collective.identity.certificates import parse_certificate
 from collective.net.endpoints import join_host_port
 from collective.net.processor import lacks_aes
 
@@ -109,9 +110,9 @@ def peer_chain(ssl_object: ssl.SSLObject) -> Chain | None:
         inner: Any = ssl_object._sslobj  # type: ignore[attr-defined]
         ders = [ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in inner.get_unverified_chain()]
     try:
-        leaf, *intermediates = (x509.load_der_x509_certificate(der) for der in ders)
-    except ValueError as error:
-        raise Refused(f"a certificate cannot be read: {error}") from error
+        leaf, *intermediates = (parse_certificate(der, "a certificate of the peer") for der in ders)
+    except Corrupt as error:
+        raise Refused(error.message) from error
     return leaf, intermediates
 
 

@@ -23,8 +23,9 @@ from collective.catalog.state.validation import (
 )
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.core.address import validate_domain
-from collective.core.errors import CollectiveError, Corrupt, Refused
+from collective.core.errors import Corrupt, Refused
 from collective.identity import ComponentKind, check_member_domain, read_identity
+from collective.identity.certificates import parse_certificate
 from collective.wire import feed_pb2
 
 RIGHTS_SEQ = "rights_seq"  # in `meta`: of this home's latest grant or revocation
@@ -55,11 +56,7 @@ def _admit(
     database: Database, change: feed_pb2.AdmitMember, seq: int, federation_domain: str, root: x509.Certificate
 ) -> None:
     domain = validate_domain(change.member_domain)
-    try:
-        authority = x509.load_der_x509_certificate(change.ca_certificate)
-        authority.verify_directly_issued_by(root)
-    except Exception as error:
-        raise Corrupt(f"the CA of {domain} is not a certificate that the root signed") from error
+    parse_certificate(change.ca_certificate, f"the CA of {domain}", root)
     row = database.row("SELECT generation, removed FROM members WHERE domain = ?", domain)
     if row is None:
         check_member_domain(domain, federation_domain, database.column("SELECT domain FROM members"))
@@ -83,15 +80,9 @@ def signing_public_key(certificate_der: bytes, authority_der: bytes, domain: str
 
     What was checked once is remembered: every entry asks, and the check costs four times the entry's own signature.
     """
-    try:
-        certificate = x509.load_der_x509_certificate(certificate_der)
-        certificate.verify_directly_issued_by(x509.load_der_x509_certificate(authority_der))
-        identity = read_identity(certificate)
-    except CollectiveError:
-        raise
-    except Exception as error:
-        raise Corrupt(f"the signing certificate of {domain} is not from its CA") from error
-    key = certificate.public_key()
+    authority = parse_certificate(authority_der, f"the CA of {domain}")
+    certificate = parse_certificate(certificate_der, f"the signing certificate of {domain}", authority)
+    identity, key = read_identity(certificate), certificate.public_key()
     if (
         identity.kind is not ComponentKind.SIGNING
         or identity.member_domain != domain
@@ -105,11 +96,7 @@ def _check_signing_certificate(certificate_der: bytes, domain: str) -> None:
     """That it is one of this member's. Which CA issued it, `signing_public_key` judges when it is used: the root feed
     may name that CA later. Raises: Corrupt, Refused.
     """
-    try:
-        certificate = x509.load_der_x509_certificate(certificate_der)
-    except ValueError as error:
-        raise Corrupt(f"the signing certificate of {domain} cannot be read") from error
-    identity = read_identity(certificate)
+    identity = read_identity(parse_certificate(certificate_der, f"the signing certificate of {domain}"))
     if identity.kind is not ComponentKind.SIGNING or identity.member_domain != domain:
         raise Refused(f"the signing certificate of {domain} is for {identity.kind} of {identity.member_domain}")
 

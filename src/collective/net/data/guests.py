@@ -10,6 +10,7 @@ decides what may be asked. Members' connections have limits of their own.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 import struct
 from collections import Counter
@@ -19,7 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
@@ -201,11 +202,11 @@ async def _connect(host: str, port: int) -> _Connection:
             )
     except OSError as error:
         raise handshake_error(error, _home_at(host, port)) from error
-    chain = peer_chain(writer.get_extra_info("ssl_object"))
-    if chain is None:
-        writer.transport.abort()
-        raise Corrupt(f"{_home_at(host, port)} shows no certificate")
-    return _Connection((host, port), reader, writer, chain)
+    with contextlib.suppress(Refused):
+        if chain := peer_chain(writer.get_extra_info("ssl_object")):
+            return _Connection((host, port), reader, writer, chain)
+    writer.transport.abort()
+    raise Corrupt(f"{_home_at(host, port)} shows no certificate that can be read")
 
 
 def _home_at(host: str, port: int) -> str:

@@ -21,6 +21,7 @@ from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.layout import PAGE_OF_ONE_BYTES, SEGMENT_BYTES, ChunkReference, decode_page, segment_count
 from collective.core.sizes import KIB, MIB
 from collective.identity import ComponentKind, Credentials, PeerIdentity, fingerprint
+from collective.identity.certificates import parse_certificate
 from collective.net.methods import Caller, Handler
 from collective.transfer.content.tickets_ahead import VERSIONS_REPORTED
 from collective.transfer.nodes.directory import NodeDirectory
@@ -209,7 +210,7 @@ class FederationService:
 
     def _renewed(self, identity: PeerIdentity, certificate_der: bytes) -> bytes:
         """A node's next certificate for the one that it calls with; nothing while that is not due, or cannot be."""
-        certificate = x509.load_der_x509_certificate(certificate_der)
+        certificate = parse_certificate(certificate_der, f"the certificate of {identity.address}")
         if fingerprint(certificate) != identity.fingerprint:
             raise Refused(f"{identity.address} asks to renew a certificate that it does not call with")
         try:

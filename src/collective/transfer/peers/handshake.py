@@ -15,13 +15,12 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cryptography import x509
-
 from collective.catalog import Catalog
 from collective.catalog.feeds import contacts
 from collective.core.address import parse_address
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.versions import CONTROL
+from collective.identity.certificates import parse_certificate, valid_until
 from collective.net.calls import PEER_CONNECT
 from collective.net.methods import Caller
 from collective.transfer.peers.client import PeerCalls
@@ -99,9 +98,8 @@ class Handshakes:
     def _learn(self, domain: str, introduction: control_pb2.PeerConnectRequest | control_pb2.PeerConnectReply) -> None:
         self.outdated.pop(domain, None)
         if not introduction.renews_authority:
-            with contextlib.suppress(ValueError):
-                authority = x509.load_der_x509_certificate(introduction.member_ca_cert)
-                self.outdated[domain] = authority.not_valid_after_utc.timestamp()
+            with contextlib.suppress(Corrupt):
+                self.outdated[domain] = valid_until(parse_certificate(introduction.member_ca_cert, "its CA"))
         self.book.learn(domain, introduction.endpoints)
         contacts.note_contact(self.catalog.writer, domain)
         self.catalog.writer.member_responses.note_heads(domain, introduction.heads)

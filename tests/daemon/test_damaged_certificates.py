@@ -1,0 +1,51 @@
+"""A damaged certificate or key is refused with a message, in an answer as in a file."""
+
+from __future__ import annotations
+
+import base64
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from collective.core.errors import Corrupt, Misconfigured
+from collective.daemon.certificates import take_renewed
+from collective.identity import ComponentKind, Credentials, MemberAuthority, RootAuthority, generate_leaf_key
+
+NOW = 1_790_000_000.0
+DOMAIN = "alice.media.collective"
+DAMAGE = {  # in DER: as it was, as it is
+    "version": ("a003020102", "a003020106"),
+    "curve": ("2a8648ce3d030107", "2a8648ce3d030109"),
+    "point": ("03420004", "03420005"),
+}
+
+
+def damaged(der: bytes, part: str) -> bytes:
+    before, after = map(bytes.fromhex, DAMAGE[part])
+    return der.replace(before, after, 1)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Credentials:
+    root, key = RootAuthority.create("media.collective", NOW), generate_leaf_key()
+    ca_key, request = MemberAuthority.create_request(DOMAIN)
+    authority = MemberAuthority(root.sign_member(DOMAIN, request, NOW), ca_key, root.certificate)
+    leaf = authority.issue(ComponentKind.NODE, "nas", key.public_key(), NOW)
+    credentials = Credentials(leaf, key, authority.certificate, root.certificate)
+    credentials.save(tmp_path, "nas")
+    return credentials
+
+
+@pytest.mark.parametrize("part", DAMAGE)
+def test_a_damaged_renewal_is_refused(node: Credentials, tmp_path: Path, part: str) -> None:
+    with pytest.raises(Corrupt, match="cannot be read"):
+        take_renewed(node, tmp_path, damaged(node.certificate.public_bytes(Encoding.DER), part))
+
+
+@pytest.mark.parametrize(("name", "part"), [("nas.crt", "curve"), ("nas.crt", "point"), ("nas.key", "curve")])
+def test_a_damaged_file_is_named(node: Credentials, tmp_path: Path, name: str, part: str) -> None:
+    first, *body, last = (tmp_path / name).read_bytes().splitlines(keepends=True)
+    (tmp_path / name).write_bytes(first + base64.encodebytes(damaged(base64.b64decode(b"".join(body)), part)) + last)
+    with pytest.raises(Misconfigured, match=f"{name} holds no"):
+        Credentials.load(tmp_path, "nas")
