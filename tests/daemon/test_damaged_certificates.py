@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.core.errors import Corrupt, Misconfigured
 from collective.daemon.certificates import take_renewed
 from collective.identity import ComponentKind, Credentials, MemberAuthority, RootAuthority, generate_leaf_key
+from collective.identity.keys import load_certificate
 
 NOW = 1_790_000_000.0
 DOMAIN = "alice.media.collective"
@@ -49,3 +50,12 @@ def test_a_damaged_file_is_named(node: Credentials, tmp_path: Path, name: str, p
     (tmp_path / name).write_bytes(first + base64.encodebytes(damaged(base64.b64decode(b"".join(body)), part)) + last)
     with pytest.raises(Misconfigured, match=f"{name} holds no"):
         Credentials.load(tmp_path, "nas")
+
+
+def test_a_renewal_with_a_wrong_signature_replaces_nothing(node: Credentials, tmp_path: Path) -> None:
+    """The answer is not authenticated, and the machine needs its certificate to ask again."""
+    before = node.certificate
+    der = before.public_bytes(Encoding.DER)
+    with pytest.raises(Corrupt, match="not signed"):
+        take_renewed(node, tmp_path, der[:-1] + bytes([der[-1] ^ 1]))
+    assert node.certificate == load_certificate(tmp_path / "nas.crt") == before

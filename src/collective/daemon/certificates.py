@@ -87,6 +87,6 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
 
 def take_renewed(credentials: Credentials, directory: Path, certificate_der: bytes) -> None:
     """Use a renewed certificate from now on, and save it. Raises: Corrupt, Refused (another key or component)."""
-    renewed = parse_certificate(certificate_der, "the renewed certificate")
+    renewed = parse_certificate(certificate_der, "the renewed certificate", credentials.member_ca)
     credentials.take_over(renewed)
     save_certificate(directory / f"{credentials.identity.address.local_part}.crt", renewed)
