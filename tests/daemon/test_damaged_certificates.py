@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.core.errors import Corrupt, Misconfigured
+from collective.core.errors import Corrupt, Misconfigured, Refused
 from collective.daemon.certificates import take_renewed
 from collective.identity import ComponentKind, Credentials, MemberAuthority, RootAuthority, generate_leaf_key
 from collective.identity.keys import load_certificate
+from collective.identity.renewal import read_successor
 
 NOW = 1_790_000_000.0
 DOMAIN = "alice.media.collective"
@@ -59,3 +60,12 @@ def test_a_renewal_with_a_wrong_signature_replaces_nothing(node: Credentials, tm
     with pytest.raises(Corrupt, match="not signed"):
         take_renewed(node, tmp_path, der[:-1] + bytes([der[-1] ^ 1]))
     assert node.certificate == load_certificate(tmp_path / "nas.crt") == before
+
+
+def test_a_signature_that_tls_would_refuse_is_not_taken() -> None:
+    """Its bit string claims an unused bit, which has to be zero."""
+    root = RootAuthority.create("media.collective", NOW)
+    while (der := root.renewed(NOW).certificate.public_bytes(Encoding.DER))[-1] & 1:
+        continue
+    with pytest.raises(Refused, match="not signed"):
+        read_successor(root.certificate, der[:-65] + b"\1" + der[-64:], root.certificate)

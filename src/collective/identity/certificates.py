@@ -110,6 +110,8 @@ def parse_certificate(der: bytes, what: str, issuer: x509.Certificate | None = N
         if issuer is not None:
             problem = "is not signed by its certificate authority"
             certificate.verify_directly_issued_by(issuer)
+            if not der.endswith(b"\0" + certificate.signature):  # unused bits: `cryptography` ignores them, TLS refuses
+                raise InvalidSignature
     except X509_ERRORS as error:
         raise Corrupt(f"{what} {problem}") from error
     return certificate

@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, EllipticCurvePri
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from collective.core.errors import CollectiveError, Refused
+from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
-from collective.identity.certificates import X509_ERRORS, read_identity, valid_from, valid_until
+from collective.identity.certificates import X509_ERRORS, parse_certificate, read_identity, valid_from, valid_until
 from collective.identity.keys import (
     CURRENT_ROOT,
     load_certificate,
@@ -134,9 +134,8 @@ def take_authorities(directory: Path, root_der: bytes, member_ca_der: bytes) -> 
 def read_successor(known: x509.Certificate, der: bytes, root: x509.Certificate) -> x509.Certificate:
     """A certificate that the root signed again for the key and names that `known` has. Raises: Refused."""
     try:
-        offered = x509.load_der_x509_certificate(der)
-        offered.verify_directly_issued_by(root)
-    except X509_ERRORS as error:
+        offered = parse_certificate(der, "it", root)
+    except Corrupt as error:
         raise Refused("a renewed certificate in the answer is not signed by this federation's root") from error
     if offered.public_key() != known.public_key() or offered.subject != known.subject:
         raise Refused("a renewed certificate in the answer is for another key or name")
