@@ -501,7 +501,7 @@ def test_a_command_comes_after_the_unsent_changes_of_a_mount(federation: Federat
         alice.ok("put", source, "/media/renamed/file")
         (top / "film-3").write_bytes(os.urandom(50_000))
         (top / "kept").rename(top / "kept.old")
-        alice.run("rm", "/media/kept/file")
+        assert "there is no" in alice.run("rm", "/media/kept/file").err
     finally:
         os.kill(node, signal.SIGCONT)
     alice.ok("umount", top.parent)
@@ -589,7 +589,7 @@ def test_a_command_follows_a_folder_that_a_mount_has_replaced(federation: Federa
         (top / "next").rename(top / "current")
         (top / "current/inner/film").write_bytes(os.urandom(50_000))
         (top / "current/inner").rename(top / "current/kept")
-        alice.run("rm", "/media/current/inner/file")
+        assert "there is no" in alice.run("rm", "/media/current/inner/file").err
     finally:
         os.kill(node, signal.SIGCONT)
     alice.ok("umount", top.parent)

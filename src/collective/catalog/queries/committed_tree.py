@@ -77,7 +77,7 @@ class CommittedTree:
 
         shown_path = path.decode(errors="replace")
         known = [store.path.decode(errors="replace") for store in self._stores if owner in (None, store.owner)]
-        near = get_close_matches(f"/{shown_path.split('/')[1]}", known, n=1)
+        near = get_close_matches("/".join(shown_path.split("/")[:2]), known, n=1)
         meant = f"is {near[0]} meant? Else " if near else ""
         return NotFound(
             f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""),
