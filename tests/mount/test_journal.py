@@ -22,7 +22,7 @@ from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.observe import SILENT
 from collective.core.sizes import GIB, KIB, MIB
 from collective.mount.journal import journal as journal_module
-from collective.mount.journal.directory import JournalFolder, JournalLock, note_mountpoint
+from collective.mount.journal.directory import JournalFolder, JournalLock, note_mountpoint, unfinished_journals
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.live_records import read_standing
 from collective.mount.journal.records import (
@@ -650,6 +650,20 @@ async def test_a_mount_that_was_moved_takes_its_journal_along(place: Place) -> N
     await place.close(moved)
     assert await names_recovered(place, "/running") == [], "its predecessor is still ending"
     assert await names_recovered(place, "/new") == [b"moved"]
+
+
+@pytest.mark.parametrize(
+    "name", ["journal-1.bak/00000001.segment", "journal-20261230/00000001.segment", "journal-1/00000001 (copy).segment"]
+)
+async def test_a_users_copy_is_no_journal(place: Place, name: str) -> None:
+    journal = await place.open()
+    seq = journal.append_operation(STORE, operation(b"x"))
+    (place.path / name).parent.mkdir(exist_ok=True)
+    shutil.copy(journal.folder / "00000001.segment", place.path / name)
+    journal.settle([seq])
+    await place.close(journal)
+    assert unfinished_journals(place.path) == {}
+    assert await names_recovered(place, "/new") == []
 
 
 async def test_a_kill_while_a_segment_is_created_is_no_damage(place: Place) -> None:

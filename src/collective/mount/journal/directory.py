@@ -14,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from collective.core.errors import Conflict
@@ -25,7 +26,7 @@ from collective.core.observe import Observer
 from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.recovery import recover
-from collective.mount.journal.segments import SUFFIX, disk_failure
+from collective.mount.journal.segments import disk_failure, list_segments
 from collective.mount.journal.space import JournalSettings
 
 LOOKED_AT_SECONDS = 0.02  # a process that looks at a lock has it for some microseconds
@@ -83,8 +84,7 @@ class JournalLock:
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
     """The journals that may hold something unsent, by number: whether a process has each. Raises: Unreachable."""
     try:
-        unfinished = {path.parent for path in folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}")}
-        return {_number(path): is_locked(path / LOCK) for path in unfinished}
+        return {_number(path): is_locked(path / LOCK) for path in _journals(folder) if list_segments(path)}
     except OSError as error:
         raise disk_failure(error, f"the journals in {folder} cannot be listed") from error
 
@@ -96,16 +96,21 @@ def journal_path(folder: Path, number: int) -> Path:
 
 def journals_bytes(folder: Path) -> int:
     """What the journals of a home take of their disk."""
-    return sum(one.st_blocks for one in _stat_all(folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}"))) * STAT_BLOCK_BYTES
+    return sum(one.st_blocks for path in _journals(folder) for one in _stat_segments(path)) * STAT_BLOCK_BYTES
 
 
 def newest_record(journal: Path) -> int:
     """When the journal at a path was last appended to, in nanoseconds since 1970; 0 when it holds nothing."""
-    return max((one.st_mtime_ns for one in _stat_all(journal.glob("*" + SUFFIX))), default=0)
+    return max((one.st_mtime_ns for one in _stat_segments(journal)), default=0)
 
 
-def _stat_all(segments: Iterable[Path]) -> Iterator[os.stat_result]:
-    for path in segments:
+def _journals(folder: Path) -> list[Path]:
+    """Not the copies that a user keeps beside them, such as journal-1.bak."""
+    return [path for path in folder.glob(PREFIX + "*") if re.fullmatch(PREFIX + "[1-9][0-9]{0,2}", path.name)]
+
+
+def _stat_segments(journal: Path) -> Iterator[os.stat_result]:
+    for _, path in list_segments(journal):
         with contextlib.suppress(FileNotFoundError):  # its process has just deleted it
             yield path.stat()
 
@@ -151,7 +156,7 @@ class JournalFolder:
 
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
-        found = sorted(self._folder.glob(PREFIX + "[0-9]*"), key=newest_record, reverse=True)
+        found = sorted(_journals(self._folder), key=newest_record, reverse=True)
         own = [path for path in found if _mountpoint_of(path) == mountpoint]
         unused = range(max(map(_number, found), default=0) + 1, MOST_JOURNALS + 1)
         for number in (*map(_number, own or found), *unused):
