@@ -567,6 +567,21 @@ def test_a_mount_outside_the_container_of_its_coordinator(federation: Federation
     assert os.listdir(inside.path / "mounts") == ["journal-1"]
 
 
+@pytest.mark.long
+def test_mounting_again_shows_what_the_previous_mount_is_still_sending(alice: Home, tmp_path: Path) -> None:
+    """The system's `umount` does not wait for the mount's process."""
+    top, content = mounted(alice, tmp_path / "one"), os.urandom(100_000)
+    node = alice.node_pid()
+    os.kill(node, signal.SIGSTOP)
+    try:
+        (top / "file").write_bytes(content)
+        os.system(f"umount {top.parent}")
+        alice.ok("mount", top.parent)
+        assert (top / "file").read_bytes() == content
+    finally:
+        os.kill(node, signal.SIGCONT)
+
+
 def only_child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 

@@ -37,14 +37,14 @@ from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
-from collective.mount import MountSettings, check_cache_folder, mark_unmounted
+from collective.mount import MountSettings, check_cache_folder, find_mount, mark_unmounted
 from collective.mount.journal.directory import note_mountpoint
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, Sources, Space
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
 from collective.mount.read.reader import ContentReader
-from collective.mount.writer import Writer
+from collective.mount.writer import DRAIN_SECONDS, Writer
 from collective.net.calls import EVENTS
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.download import VersionSource
@@ -53,6 +53,7 @@ from collective.wire import lane_pb2
 STATISTICS_SECONDS = 1.0
 IDLE_LOOKS = 10  # as many without a change: a film that is read ahead of its viewer rests for some seconds
 RETURN_SECONDS = 15.0  # a small library is back by then
+PREVIOUS_MOUNT_SECONDS = DRAIN_SECONDS + 4.0  # its process ends by then, unless programs keep files open there
 POLL_SECONDS = 0.5  # how often the database is looked at while no coordinator tells of changes
 EVENT_TIMEOUT_SECONDS = 30.0
 AGAIN_SECONDS = 1.0
@@ -101,6 +102,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
         if settings.cache_folder is not None:
             check_cache_folder(settings.cache_folder, settings.mountpoint)
         await _wait_for_library(home, settings.mountpoint, observer, RETURN_SECONDS if is_awaited else inf)
+        await _wait_for_previous_mount(home, settings.mountpoint, clock, observer)
         async with AsyncExitStack() as stack:
             parts = await _open(home, settings, clock, observer, stack)
             await _serve(parts, record, stack, lambda: notify_parent("ready"))
@@ -257,6 +259,23 @@ async def _wait_for_library(home: Home, directory: Path, observer: Observer, pat
             )
         await asyncio.sleep(POLL_SECONDS)
         waited_seconds += POLL_SECONDS
+
+
+async def _wait_for_previous_mount(home: Home, directory: Path, clock: Clock, observer: Observer) -> None:
+    """A process that was unmounted here may still be sending its journal. Until it has done so or ended, this mount
+    would show those files empty or old."""
+
+    def unsent_counts() -> list[int]:
+        return [row["pending"] for row in home.read_mounts(in_any_container=True) if row["directory"] == str(directory)]
+
+    if find_mount(directory) is not None or not unsent_counts():
+        return
+    deadline = clock.monotonic() + PREVIOUS_MOUNT_SECONDS
+    while clock.monotonic() < deadline:
+        await asyncio.sleep(STATISTICS_SECONDS)  # first: its record may be that old
+        if not any(unsent_counts()):
+            return
+    observer.warning("mount.previous_unsent", reason="changes of the previous mount show here once it has sent them")
 
 
 def _space(side: ReadSide) -> Space:
