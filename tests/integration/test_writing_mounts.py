@@ -22,6 +22,7 @@ from support.processes import processes_of
 
 from collective.core.layout import CHUNK_SIZE_BYTES
 from collective.core.sizes import GIB
+from collective.daemon.unsent_changes import count_unsent
 
 pytestmark = pytest.mark.skipif(
     not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"
@@ -578,6 +579,25 @@ def test_mounting_again_shows_what_the_previous_mount_is_still_sending(alice: Ho
         os.system(f"umount {top.parent}")
         alice.ok("mount", top.parent)
         assert (top / "file").read_bytes() == content
+    finally:
+        os.kill(node, signal.SIGCONT)
+
+
+@pytest.mark.long
+def test_unsent_changes_stay_listed_while_another_process_takes_the_journal(alice: Home, tmp_path: Path) -> None:
+    top, mounts = mounted(alice, tmp_path / "one"), alice.path / "mounts"
+
+    def is_listed_by_another() -> bool:
+        assert count_unsent(mounts)
+        return json.loads((mounts / "journal-1" / "unsent.json").read_text())["pid"] != mount
+
+    node, mount = alice.node_pid(), mount_pid(alice, top.parent)
+    os.kill(node, signal.SIGSTOP)
+    try:
+        (top / "file").write_bytes(os.urandom(100_000))
+        wait_for(lambda: count_unsent(mounts), "the mount to list the file")
+        os.kill(mount, signal.SIGKILL)
+        wait_for(is_listed_by_another, "the recovery process to list the file")
     finally:
         os.kill(node, signal.SIGCONT)
 

@@ -68,7 +68,6 @@ class UnsentRecord:
         self._path = journal / FILE
         before = _read(self._path)
         self._recorded = UnsentJournal(directory or (before.directory if before else ""), mounted=bool(directory))
-        self._path.unlink(missing_ok=True)
         self._written: UnsentJournal | None = None
 
     def note(self, changes: int, size_bytes: int, listed: Sequence[Described], now_milliseconds: int) -> None:
@@ -85,7 +84,7 @@ class UnsentRecord:
         return {}
 
     def write(self) -> None:
-        """A disk that does not take it leaves what was written before. While nothing changes, nothing is written."""
+        """A disk that does not take it leaves what this process wrote. While nothing changes, nothing is written."""
         with suppress(OSError):
             if self._recorded == self._written and not _is_older(self._path.parent):
                 return
@@ -96,6 +95,9 @@ class UnsentRecord:
             ]
             replace_file(self._path, json.dumps(document).encode() + b"\n", synced=False)
             self._written = self._recorded
+        if self._written is None:  # the file is still that of the previous process
+            with suppress(OSError):
+                self._path.unlink()
 
 
 def read_unsent(mounts: Path) -> list[UnsentJournal]:

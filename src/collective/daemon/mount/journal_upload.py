@@ -117,7 +117,6 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
 
     async def repeat() -> None:
         while True:
-            await journal.pauses.next(TELL_SECONDS, idle=not journal.unsettled_count)
             writer.stuck.hide_superseded()
             done = [request for number, request in record.discard_requests().items() if writer.stuck.discard(number)]
             note()
@@ -125,6 +124,7 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
             for request in done:
                 with contextlib.suppress(OSError):
                     request.unlink()
+            await journal.pauses.next(TELL_SECONDS, idle=not journal.unsettled_count)
 
     telling = asyncio.create_task(repeat())
     try:
