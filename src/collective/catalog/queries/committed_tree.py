@@ -35,7 +35,8 @@ CHILDREN = "FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.ino
 _LOOKUP = f"SELECT {_NODE_COLUMNS} {CHILDREN} AND l.name = ?"
 _PAGE = f"SELECT {_NODE_COLUMNS}, l.name {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
 _GET = f"SELECT {_NODE_COLUMNS} FROM inodes i WHERE i.store = ? AND i.number = ?"
-_PLACE = "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1"
+_PLACES = "SELECT parent, name FROM links WHERE store = ? AND inode = ?"
+_PLACE = f"{_PLACES} LIMIT 1"
 
 
 class CommittedTree:
@@ -219,6 +220,12 @@ class CommittedTree:
         store = self.namespace.roots.get(ino & ~NUMBER_MASK | ROOT_NUMBER)
         row = self._database.row(_PLACE, store.store_number, ino & NUMBER_MASK) if store else None
         return (ino & ~NUMBER_MASK | row[0], row[1]) if row else None
+
+    def places_of(self, ino: int) -> Sequence[tuple[int, bytes]]:
+        """As `place_of`, all of them."""
+        store = self.namespace.roots.get(ino & ~NUMBER_MASK | ROOT_NUMBER)
+        rows = self._database.rows(_PLACES, store.store_number, ino & NUMBER_MASK) if store else ()
+        return [(ino & ~NUMBER_MASK | parent, name) for parent, name in rows]
 
     def own_path(self, store: DataStore, number: int) -> bytes | None:
         """A path of an inode, beginning with its DataStore's own; None when it is gone."""

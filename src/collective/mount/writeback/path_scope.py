@@ -51,12 +51,19 @@ class PathScope:
                 visited.append(ino)
                 self._known[ino] = False
                 node = self._tree.get(ino)
-                if node.link_count > 1 and not node.is_directory:  # any of its names may be in scope
-                    self._known[ino] = True
+                if node.link_count > 1 and not node.is_directory:
+                    self._known[ino] = self._has_link(node)
                 else:
                     ino = self._tree.parent(ino)
         self._known.update(dict.fromkeys(visited, self._known[ino]))
         return self._known[ino]
+
+    def _has_link(self, file: Node) -> bool:
+        """Whether one of its names may be in scope. Those that wait for the DataStore's owner cannot be listed."""
+        places = self._tree.committed().places_of(file.ino)
+        if len(places) != file.link_count or self._tree.place_of(file.ino) not in places:
+            return True
+        return any(self.has_inode(parent) for parent, _ in places)
 
     def _resolve(self, path: bytes, owner: str) -> Node | None:
         """Records the names on the way, up to the first that is missing."""

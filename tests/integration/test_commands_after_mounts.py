@@ -1,0 +1,62 @@
+"""Commands wait for what a mount of the same home has not sent yet, and for nothing else."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, Home
+
+pytestmark = pytest.mark.long
+UPLOADED_BYTES = 50_000  # too large to go with the name
+
+
+@pytest.fixture
+def alice(federation: Federation) -> Home:
+    home = federation.found("alice")
+    home.start()
+    home.ok("datastore", "create", "/media", "--replicas", "1")
+    return home
+
+
+@pytest.fixture
+def media(alice: Home, tmp_path: Path) -> Path:
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    return tmp_path / "library/media"
+
+
+@contextmanager
+def suspended(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+
+
+def waiting(home: Home, *words: str | Path) -> subprocess.Popen[str]:
+    """A command that has said that it waits."""
+    process = subprocess.Popen(home.command(*words), stderr=subprocess.PIPE, text=True)
+    assert "waiting for a mount" in process.stderr.readline()
+    return process
+
+
+def test_a_hard_link_holds_up_only_the_folders_of_its_names(alice: Home, media: Path, tmp_path: Path) -> None:
+    for name in ("first", "second", "other"):
+        (media / name).mkdir()
+    (media / "first/film").touch()
+    os.link(media / "first/film", media / "second/film")
+    with suspended(alice.node_pid()):
+        (media / "first/film").write_bytes(content := os.urandom(UPLOADED_BYTES))
+        alice.ok("get", "/media/other", tmp_path / "other")
+        gets = {name: waiting(alice, "get", f"/media/{name}", tmp_path / name) for name in ("first", "second")}
+    for name, get in gets.items():
+        get.communicate()
+        assert (tmp_path / name / "film").read_bytes() == content
