@@ -60,3 +60,15 @@ def test_a_hard_link_holds_up_only_the_folders_of_its_names(alice: Home, media: 
     for name, get in gets.items():
         get.communicate()
         assert (tmp_path / name / "film").read_bytes() == content
+
+
+def test_cp_waits_for_a_database_journal_only_once_it_is_closed(alice: Home, media: Path) -> None:
+    (media / "data").mkdir()
+    with (media / "data/live-wal").open("wb", buffering=0) as live:
+        live.write(b"in use")
+        (media / "data/left-wal").write_bytes(b"commits")
+        alice.ok("cp", "-r", "/media/data", "/media/copy")
+    assert {one.name: one.read_bytes() for one in (media / "copy").iterdir()} == {
+        "left-wal": b"commits",
+        "live-wal": b"",
+    }

@@ -473,6 +473,11 @@ class WriteBack:
         while len(self.dirty) or any(map(len, self._queues.values())):
             scope = PathScope(library, request)
             files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_inode(file.ino)]
+            if not request.awaits_uploads:
+                files = [file for file in files if not file.for_recovery]
+            elif any(file.for_recovery and not self._timing.is_over(file, self._clock.monotonic()) for file in files):
+                await asyncio.sleep(TICK_SECONDS)  # its program may be about to remove it, and so to commit
+                continue
             due = [file for file in files if request.open_files or not file.writers]
             for file in due:
                 if file.unsent_since < math.inf or not self._contents.is_under_way(file.ino):
@@ -496,9 +501,11 @@ class WriteBack:
 
     def _was_saved(self, file: DirtyFile, upto: int) -> bool:
         """Whether a file that the library has was changed up to the journal's record `upto`, and that is to be sent."""
-        if self._is_removed(file) or file.for_recovery or self.is_new(file.store_id, file.ino & NUMBER_MASK):
+        if self._is_removed(file) or not file.records or self.is_new(file.store_id, file.ino & NUMBER_MASK):
             return False
-        return bool(file.records) and file.records[0] <= upto
+        if file.for_recovery:  # only one that is not in use
+            return not file.writers and file.records[-1] <= upto
+        return file.records[0] <= upto
 
     async def _finished_unless_failing(self, queue: StoreQueue, tickets: Sequence[int], files: list[DirtyFile]) -> None:
         """Waits for uploads however long they take. Raises: Unreachable when those of `files`, or all of the queue,
