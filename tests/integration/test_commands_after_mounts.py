@@ -72,3 +72,12 @@ def test_cp_waits_for_a_database_journal_only_once_it_is_closed(alice: Home, med
         "left-wal": b"commits",
         "live-wal": b"",
     }
+
+
+def test_cp_copies_nothing_when_the_coordinator_ends_during_its_wait(alice: Home, media: Path) -> None:
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
+        copy = waiting(alice, "cp", "/media/film", "/media/copy")
+        alice.kill()
+    assert "nothing was copied" in copy.communicate()[1]
+    alice.start()

@@ -6,7 +6,7 @@ import asyncio
 
 from collective.cli.calls import LARGE_CHANGE_SECONDS
 from collective.cli.printing import note
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Unreachable
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
@@ -26,7 +26,10 @@ def flush_mounts(home: HomeFolder, path: bytes, owner: str) -> str:
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:
             asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
-            return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
+            try:
+                return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
+            except Unreachable as error:
+                return error.message
 
     try:
         return run(ask()) if home.client_name or unfinished_journals(home.mounts) else ""
