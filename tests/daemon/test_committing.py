@@ -37,7 +37,7 @@ from collective.transfer.writes import lease_service as serve_leases
 from collective.transfer.writes import lease_table as leases
 from collective.transfer.writes import orphaned_journals
 from collective.transfer.writes.lease_service import LeaseService, lease_handlers
-from collective.wire import lane_pb2, submit_pb2
+from collective.wire import control_pb2, lane_pb2, submit_pb2
 
 CLOCK = SystemClock()
 DOMAIN = "alice.media.collective"
@@ -239,6 +239,19 @@ async def test_a_mount_with_nothing_to_do_gives_its_leases_back(coordinator: Coo
     assert not recalled
     await leased(first, 2)
     assert first.leases_valid_until() < CLOCK.monotonic() + 0.9, "this one is to be renewed in time"
+
+
+async def test_a_mount_that_falls_silent_after_its_rest_is_not_flushed(
+    coordinator: Coordinator, restful: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its last renewal still says that it rests."""
+    await coordinator.start()
+    first, _, _ = await coordinator.mount()
+    await until(lambda: first.leases_valid_until() > CLOCK.monotonic() + 1.0)
+    monkeypatch.setattr(coordinator_client, "RENEW_SECONDS", 2 * PATIENCE_SECONDS)
+    coordinator.holders[first].flush_paths = lambda request: asyncio.Event().wait()
+    await leased(first, 1)
+    assert "suspended" in await coordinator.service.flush_mounts(control_pb2.FlushMountsRequest())
 
 
 async def test_a_mount_with_something_to_send_keeps_its_leases(coordinator: Coordinator, restful: None) -> None:

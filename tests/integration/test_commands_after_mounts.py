@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -81,3 +82,16 @@ def test_cp_copies_nothing_when_the_coordinator_ends_during_its_wait(alice: Home
         alice.kill()
     assert "nothing was copied" in copy.communicate()[1]
     alice.start()
+
+
+def test_cp_does_not_pass_over_a_mount_that_is_not_connected(alice: Home, media: Path) -> None:
+    (record,) = (alice.path / "mounts").glob("*.json")
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(content := os.urandom(UPLOADED_BYTES))
+        with suspended(json.loads(record.read_text())["pid"]):
+            alice.kill()
+            alice.start()
+            alice.ok("mkdir", "/media/copies")  # outlasts the mount's leases
+            copy = waiting(alice, "cp", "/media/film", "/media/copies")
+    copy.communicate()
+    assert (media / "copies/film").read_bytes() == content

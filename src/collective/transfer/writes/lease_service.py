@@ -38,7 +38,9 @@ RETRY_MILLISECONDS = 20
 COMPARE_AND_SET_WAIT_SECONDS = 10.0
 RECALL_SECONDS = 15.0  # a holder that renews and does not answer for so long has its connection cut
 FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fail
+RECONNECT_SECONDS = 1.0  # a mount dials at least this often
 STOP_SECONDS = 2.0
+_SILENT = "its process is suspended or hangs"
 _SESSION = "lease session"
 
 
@@ -86,6 +88,8 @@ class LeaseService:
         """Grant the lease, after recalling it from another session; after a while answer "not now". Raises: Unreachable
         (lapsed)."""
         session = self.session_of(caller)
+        if session in self._renewals:
+            self._renewals[session].rests = False
         directory = (request.store_id, request.inode)
         deadline = self._clock.monotonic() + WAIT_SECONDS
         while not self._closing:
@@ -213,12 +217,15 @@ class LeaseService:
     async def flush_mounts(self, request: control_pb2.FlushMountsRequest) -> str:
         """Have all mounts, and the recovery processes of dead ones, send what they changed at some paths. Returns why
         some of it stays unsent, else "". Raises: Unreachable when that is not known."""
+        deadline = self._clock.monotonic() + (COMPARE_AND_SET_WAIT_SECONDS if request.awaits_uploads else 0.0)
         while True:
             async with self.changing(None, (), compare_and_set=True):  # waits for those that are about to connect
-                asked = dict(self._connections)
+                asked, are_all = dict(self._connections), self.orphaned_journals.all_claimed
                 reasons = await run_all(self._flush(*mount, request) for mount in asked.items())
-            if asked.keys() <= self._connections.keys():  # else a journal may have passed to another process
-                return next(filter(None, reasons), "")
+            if not are_all and self._clock.monotonic() < deadline:
+                await asyncio.sleep(RECONNECT_SECONDS)
+            elif asked.keys() <= self._connections.keys():  # else a journal may have passed to another process
+                return next(filter(None, reasons), "" if are_all else _SILENT)
 
     async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
         """Passes over a mount that is too old to know the call, or was suspended while it rested."""
@@ -232,7 +239,7 @@ class LeaseService:
                 await asyncio.wait({call}, timeout=COMPARE_AND_SET_WAIT_SECONDS)
             if call.done():
                 return call.result().unsent_reason
-            return "" if rests else "its process is suspended or hangs"
+            return "" if rests else _SILENT
         except CollectiveError as error:
             while connection.is_closed and session in self._connections:
                 await self._changed.wait()
