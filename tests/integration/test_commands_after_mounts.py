@@ -95,3 +95,30 @@ def test_cp_does_not_pass_over_a_mount_that_is_not_connected(alice: Home, media:
             copy = waiting(alice, "cp", "/media/film", "/media/copies")
     copy.communicate()
     assert (media / "copies/film").read_bytes() == content
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("trash empty --yes", "Gave up 1 file"),
+        ("trash restore /", "Restored /media"),
+        ("pin /media/new", "/media/new"),
+        ("datastore create /media/new --from-folder", "Made /media/new"),
+    ],
+)
+def test_other_commands_see_names_behind_an_upload(alice: Home, media: Path, command: str, expected: str) -> None:
+    (media / "old").write_bytes(os.urandom(UPLOADED_BYTES))
+    alice.ok("versions", "/media/old")
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
+        (media / "old").unlink()
+        (media / "new").mkdir()
+        assert expected in alice.ok(*command.split()).out
+
+
+def test_datastore_delete_takes_unsent_names_along(alice: Home, media: Path) -> None:
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
+        (media / "new").mkdir()
+        deletion = waiting(alice, "datastore", "delete", "-r", "/media")
+    assert "its files are kept" in deletion.communicate()[1]

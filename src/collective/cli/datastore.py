@@ -12,6 +12,7 @@ from collective.cli.calls import call, commit, list_datastores, own_domain, own_
 from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
+from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused
@@ -65,6 +66,7 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
     plain, identity = own_path(home, path, "create it or change its settings"), full_address(home, owner)
     request = settings_request(home, plain, identity, settings)
     request.may_move_others, request.from_folder = yes, from_folder
+    flush_mounts(home, plain, "", awaits_uploads=from_folder)
     reply = _call_confirmed(home, request)
     note(*reply.notes)
     print_result({"created": reply.created, **_as_dict(reply.datastore)})
@@ -199,6 +201,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
         return
     owner = own_domain(home)
+    flush_mounts(home, plain, owner, awaits_uploads=recursive and not dry_run)
     info = _own_datastore(home, plain, owner)  # before anything is removed
     shown = shown_name(plain)
     listed = control_pb2.ListFilesReply()

@@ -1,4 +1,4 @@
-"""Lets commands that copy files wait for this home's mounts."""
+"""Lets commands wait for this home's mounts."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ NOTABLE_WAIT_SECONDS = 2.0
 UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy from the mount itself"
 
 
-def flush_mounts(home: HomeFolder, path: bytes, owner: str) -> str:
+def flush_mounts(home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True) -> str:
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
-    lacks some of that, else ""; prints a note where that is not known."""
-    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=True)
+    lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, these get only
+    a few seconds."""
+    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads)
 
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:

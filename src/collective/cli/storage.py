@@ -9,6 +9,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import call, list_datastores, place_of, revoke_machine
+from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import fields_of, json_option, print_result, say, say_lines
 from collective.cli.report_text import (
     ask_report,
@@ -197,6 +198,8 @@ def _set_pin(address: str, *, undo: bool) -> None:
     """Pin or unpin the address, if there is one, and print all pins."""
     home = current_folder()
     path, owner = place_of(home, address) if address else (b"", "")
+    if address:
+        flush_mounts(home, path, owner, awaits_uploads=False)
     found = call(
         home, control_pb2.PinRequest(path=path, owner=owner, undo=undo), control_pb2.PinReply, need_running=True
     )

@@ -18,6 +18,7 @@ from collective.cli.calls import (
     place_of,
     places_of,
 )
+from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import CollectiveError, NotFound, Refused
@@ -86,6 +87,8 @@ def _restore_in_place(home: HomeFolder, address: str) -> None:
     path, owner = place_of(home, address)
     stores = by_path(list_datastores(home), owner)
     below = [place for place, store in stores.items() if store.readable and place.startswith(path.rstrip(b"/") + b"/")]
+    if below:
+        flush_mounts(home, path, owner, awaits_uploads=False)
     affected = removed_last(_removed(home, path, owner), below) if below else set()
     below = [place for place in below if place in affected]
     failed: CollectiveError | None = None
@@ -120,6 +123,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     """
     home = current_folder()
     path = own_path(home, address, "empty its trash")
+    flush_mounts(home, path, "", awaits_uploads=False)
     request = control_pb2.EmptyTrashRequest(path=path, with_versions=versions, dry_run=True)
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
