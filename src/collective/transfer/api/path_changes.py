@@ -70,7 +70,7 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
-        await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner, open_files=True))
+        await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner or "", open_files=True))
         find = self.catalog.reader.tree.find
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
