@@ -99,6 +99,12 @@ def test_commands_do_not_take_a_file_as_current_whose_replacement_waits(
     assert (tmp_path / "got").read_bytes() == b"old"
 
 
+def test_a_folder_with_waiting_changes_does_not_become_a_datastore(alice: Home, full: Path) -> None:
+    (full / "folder").mkdir()
+    (full / "film").rename(full / "folder/film")
+    assert "storage is full" in alice.run("datastore", "create", "/media/folder", "--from-folder").err
+
+
 def test_cp_and_get_wait_for_closed_files_only(alice: Home, tmp_path: Path) -> None:
     put(alice, "folder/saved", b"old")
     folder, node = mounted(alice, tmp_path) / "folder", alice.node_pid()

@@ -15,7 +15,7 @@ from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
-from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.errors import Conflict, NotFound, Refused, Unreachable
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
@@ -66,7 +66,8 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
     plain, identity = own_path(home, path, "create it or change its settings"), full_address(home, owner)
     request = settings_request(home, plain, identity, settings)
     request.may_move_others, request.from_folder = yes, from_folder
-    flush_mounts(home, plain, "", awaits_uploads=from_folder)
+    if (reason := flush_mounts(home, plain, "", awaits_uploads=from_folder)) and from_folder:
+        raise Unreachable(f"a mount cannot send its changes of {path}: {reason}", "see `collective pending`")
     reply = _call_confirmed(home, request)
     note(*reply.notes)
     print_result({"created": reply.created, **_as_dict(reply.datastore)})
