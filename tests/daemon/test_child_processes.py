@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from collective.core.observe import SILENT
+from collective.daemon import child_processes
 from collective.daemon.child_processes import NodeChild, start_process
 from collective.daemon.runtime import SystemClock, output_of
+from collective.transfer.writes.orphaned_journals import OrphanedJournals
 
 
 async def test_a_node_that_cannot_be_started_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,3 +52,19 @@ async def test_a_node_that_keeps_failing_is_started_quickly_for_a_minute(
     pauses = [call.args[0] for call in sleep.call_args_list]
     assert 60 <= sum(pause for pause in pauses[:-1] if pause <= 5) < 70
     assert pauses[-2:] == [30, 5], "one that was killed may work at once"
+
+
+async def test_recovery_processes_do_not_pile_up_on_a_slow_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For two minutes the first one does not get as far as locking the journal."""
+    journals = OrphanedJournals()
+    journals.look({1: False}, 0.0)
+    leases = Mock(orphaned_journals=journals, look=Mock(side_effect=[None] * 120 + [asyncio.CancelledError()]))
+    monkeypatch.setattr(child_processes, "OPEN_LOOK_SECONDS", 0)
+    monkeypatch.setattr(child_processes, "_run_recovery", start := Mock(side_effect=lambda *_: asyncio.Event().wait()))
+    with pytest.raises(asyncio.CancelledError):
+        await child_processes.keep_recovering_journals(
+            tmp_path, leases, Mock(monotonic=itertools.count().__next__), SILENT
+        )
+    assert start.call_count == 1

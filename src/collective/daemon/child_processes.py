@@ -20,7 +20,7 @@ from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
 QUICK_RESTARTS, SLOW_RESTART_SECONDS = 15, 30.0  # a disk may be missing for weeks, and a start is expensive
-RECOVERY_SECONDS = 5.0  # a recovery process has begun by then, or will not
+RECOVERY_SECONDS = 5.0  # a recovery process has usually begun by then
 LOOK_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
 OPEN_LOOK_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
 
@@ -77,17 +77,21 @@ class NodeChild:
 
 
 async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
-    """Look at the journals of this home's mounts, and start a recovery process while one has no process. Ends only by
-    cancellation."""
+    """Look at the journals of this home's mounts, and start a recovery process while one has no process. There are
+    never more of them than journals: on a slow machine each would delay the others. Ends only by cancellation."""
+    running: set[asyncio.Task[None]] = set()
     not_before, pause = 0.0, Backoff(0.5, SLOW_RESTART_SECONDS)
     async with asyncio.TaskGroup() as group:
         while True:
             leases.look()
             if not leases.orphaned_journals.orphaned:
                 not_before = 0.0
-            elif (now := clock.monotonic()) >= max(not_before, pause.until):
+            elif len(running) < leases.orphaned_journals.count and (now := clock.monotonic()) >= max(
+                not_before, pause.until
+            ):
                 not_before = now + RECOVERY_SECONDS
-                group.create_task(_run_recovery(home, pause, clock, observer))
+                running.add(task := group.create_task(_run_recovery(home, pause, clock, observer)))
+                task.add_done_callback(running.discard)
             if leases.orphaned_journals.open:
                 await asyncio.sleep(OPEN_LOOK_SECONDS)
             else:

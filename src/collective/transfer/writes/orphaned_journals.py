@@ -25,6 +25,8 @@ class OrphanedJournals:
     def __init__(self) -> None:
         self._claimed: dict[int, int] = {}  # session -> journal
         self._unclaimed: dict[int, float] = {}  # journal -> since when
+        self.count = 0
+        """Of the journals that are not empty."""
         self.orphaned = False
         """Whether a recovery process is needed."""
         self.open = False
@@ -48,6 +50,7 @@ class OrphanedJournals:
             for number, locked in journals.items()
             if locked and number not in claimed
         }
+        self.count = len(journals)
         self.orphaned = not all(journals.values())
         self.all_claimed = not self.orphaned and not self._unclaimed
         self.open = self.orphaned or any(now < since + TERM_SECONDS for since in self._unclaimed.values())
