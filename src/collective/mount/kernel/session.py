@@ -102,6 +102,7 @@ async def run_mount(
                 own.append(NoFlush())  # a read-only mount ends all flushes with its answer to the first
             with in_new_session(*own):
                 _mount(operations, watch, mountpoint, settings, read_only=writing is None)
+            ours = find_mount(mountpoint.directory)
             if not preallocation.works:
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
@@ -112,7 +113,8 @@ async def run_mount(
             finally:
                 watch.close()
                 await preallocation.finish()
-                pyfuse3.close(unmount=True)
+                # after a lazy unmount the directory may belong to the next mount
+                pyfuse3.close(unmount=find_mount(mountpoint.directory) in (ours, None))
 
 
 class _Refusals(logging.Handler):
