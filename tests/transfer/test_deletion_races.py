@@ -111,6 +111,7 @@ async def test_what_is_removed_while_the_question_is_open_stays_in_the_trash(
         put(owner.catalog, b"/media/papers/" + name)
     remove(b"/media/papers/junk")
     monkeypatch.setattr(trash, "current_folder", lambda: None)
+    monkeypatch.setattr(trash, "flush_mounts", lambda *_, **__: "")
     monkeypatch.setattr(trash, "own_path", lambda home, address, what: address.encode())
     monkeypatch.setattr(trash, "call", call)
     monkeypatch.setattr(trash, "confirmed", lambda question: remove(b"/media/papers/thesis"))
