@@ -659,3 +659,31 @@ def test_put_comes_after_an_unsent_removal_in_a_friends_datastore(federation: Fe
     bob.ok("umount", top.parent)
     assert bob.ok("ls", "/media/folder").out.split() == ["file"]
     assert [name.rstrip("/") for name in bob.ok("ls", "/media").out.split()] == ["film", "film-2", "folder"]
+
+
+@pytest.mark.long
+def test_the_end_of_a_lazily_unmounted_process_leaves_the_next_mount(alice: Home, tmp_path: Path) -> None:
+    top = mounted(alice, tmp_path / "one")
+    pid, folder = mount_pid(alice, top.parent), os.open(top, os.O_RDONLY)
+    try:
+        alice.ok("umount", "--lazy", top.parent)
+        alice.ok("mount", top.parent)
+        os.kill(pid, signal.SIGTERM)
+        wait_for(lambda: len(alice.status()["mounts"]) < 2, "the first process to end")
+    finally:
+        os.close(folder)
+    assert os.listdir(top.parent) == ["media"]
+
+
+@pytest.mark.long
+def test_folders_above_a_nested_datastore_take_files(alice: Home, tmp_path: Path) -> None:
+    top, source = mounted(alice, tmp_path / "one"), tmp_path / "source"
+    alice.ok("datastore", "create", "/media/films/new/kids")
+    (top / "films/new/film").write_bytes(b"film")
+    assert sorted(os.listdir(top / "films/new")) == ["film", "kids"]
+    for path in ("/photos/2026/private", "/photos"):
+        alice.ok("datastore", "create", path)
+    source.mkdir()
+    (source / "photo").write_bytes(b"photo")
+    alice.ok("put", source, "/photos/2026")
+    assert sorted(os.listdir(top.parent / "photos/2026")) == ["photo", "private"]

@@ -123,6 +123,12 @@ class Planner:
         except NotFound:
             return None
 
+    def stored_child(self, parent: int, name: bytes) -> Node | None:
+        """As `child`, but None for a folder that only leads to a nested DataStore: the owner may create it."""
+        node = self.child(parent, name)
+        is_own = self.store.owner == self.writer.own_domain
+        return None if node is not None and node.store_id is None and is_own else node
+
     def create(self, parent: int, name: bytes, mode: int, **more: object) -> int:
         """Create an inode under a free name; returns its number."""
         validate_name(name)
@@ -164,7 +170,7 @@ class Planner:
         for depth, name in enumerate(names, 1):
             validate_name(name)
             made = self.made.get((number, name))
-            standing = self.child(number, name) if made is None else None
+            standing = (self.stored_child if make else self.child)(number, name) if made is None else None
             if standing is not None:
                 self.same_store(name, standing)
                 if not standing.is_directory:

@@ -132,7 +132,7 @@ def _put_folder(plan: Planner, names: list[bytes], request: control_pb2.PutFile)
         change = feed_pb2.SetAttributes(inode=made, mode=request.mode, mtime_nanoseconds=_mtime_ns(request))
         plan.add(set_attributes=change)
         return
-    standing = plan.child(parent, name)
+    standing = plan.stored_child(parent, name)
     if standing is None:
         _create(plan, parent, name, stat.S_IFDIR, request)
         return
