@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,6 +15,7 @@ import pytest
 from support.homes import Federation, Home, free_ports, wait_for
 
 from collective.catalog import Reader
+from collective.daemon import joining
 from collective.daemon.coordinator_search import CoordinatorSearch, open_remote_control
 from collective.daemon.home import Home as HomeFiles
 from collective.daemon.runtime import SystemClock
@@ -288,6 +290,13 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     alice.stop()
     alice.start("--storage", "1GB")
     wait_for(lambda: alice.status()["nodes"], "the node")
+
+
+def test_a_new_node_gets_a_port_that_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as running:
+        taken = running.getsockname()[1]
+        monkeypatch.setattr(joining, "NODE_DATA_ADDRESS", f"127.0.0.1:{taken}")
+        assert taken < int(joining._free_data_address().rpartition(":")[2]) < taken + joining.NODE_PORTS
 
 
 def test_enrolling_keeps_the_settings_of_a_node(alice: Home, tmp_path: Path) -> None:

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import Callable, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from shlex import quote
@@ -61,6 +63,7 @@ MEETING_SECONDS = 30.0
 LOOK_SECONDS = 0.2
 ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question takes no more
 NODE_DATA_ADDRESS = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
+NODE_PORTS = 64  # more than a machine has disks
 
 
 @dataclass(frozen=True)
@@ -244,6 +247,17 @@ def displaced_machine(home: Home, offer: Offer) -> PeerIdentity | None:
     return other if other.member_domain != offer.terms.inviter else None
 
 
+def _free_data_address() -> str:
+    """Where a new node listens: past the ports of those that already run on this machine."""
+    host, first = parse_host_port(NODE_DATA_ADDRESS)
+    for port in range(first, first + NODE_PORTS):
+        with suppress(OSError), socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((host, port))
+            return join_host_port(host, port)
+    return NODE_DATA_ADDRESS
+
+
 async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> PeerIdentity:
     """Make this machine a storage node or a client of a member: ask for its certificate and keep it. After an
     interruption the same code works again. The folder must not be a member's home. With `displaces`, a
@@ -253,7 +267,7 @@ async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> Peer
     """
     node_file = home.path / "node.json"
     node, offer = load_node_config(node_file, {}).node, code.offer
-    lane = node.lane or NODE_DATA_ADDRESS
+    lane = node.lane or (NODE_DATA_ADDRESS if node.address else _free_data_address())
     if (other := displaced_machine(home, offer)) and not displaces:
         name = other.address.local_part
         raise Misconfigured(
