@@ -687,3 +687,17 @@ def test_folders_above_a_nested_datastore_take_files(alice: Home, tmp_path: Path
     (source / "photo").write_bytes(b"photo")
     alice.ok("put", source, "/photos/2026")
     assert sorted(os.listdir(top.parent / "photos/2026")) == ["photo", "private"]
+
+
+@pytest.mark.long
+def test_a_folder_that_a_command_has_moved_is_gone_from_the_mount_at_once(alice: Home, tmp_path: Path) -> None:
+    """As in a script that rotates backups, while another program writes elsewhere."""
+    top = mounted(alice, tmp_path / "one")
+    (top / "other").mkdir()
+    for day in range(8):
+        (top / "current").mkdir()
+        (top / "current/file").write_text(str(day))
+        (top / f"other/{day}").touch()
+        (top / f"other/{day}").stat()
+        alice.ok("mv", "/media/current", f"/media/{day}")
+        assert not (top / "current").exists()

@@ -215,6 +215,19 @@ async def test_nothing_is_moved_into_a_folder_that_another_mount_removed(home: H
     assert names_in(two, top(two)) == [b"file"]
 
 
+async def test_a_file_renamed_elsewhere_is_not_written_by_its_old_name(home: Home) -> None:
+    """Although the kernel has looked up its new name since."""
+    one, two = await home.mount(), await home.mount()
+    await create(one, top(one), b"log")
+    await one.settled()
+    ino = two.files.lookup(top(two), b"log").ino
+    await one.files.rename((top(one), b"log"), (top(one), b"log.1"), 0)
+    await one.settled()
+    assert two.files.lookup(top(two), b"log.1").ino == ino
+    with pytest.raises(OSError, match="another file"):
+        await two.files.open(ino, os.O_WRONLY | os.O_TRUNC)
+
+
 async def test_a_link_that_has_the_name_meanwhile_is_for_the_kernel_to_follow(home: Home) -> None:
     """It takes an answer that is no file for an input/output error, and looks again after ESTALE."""
     mount = await home.mount()

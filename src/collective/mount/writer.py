@@ -134,7 +134,10 @@ class Writer:
         return describe(first, self._library, self.view.store, self.view.place_of, numbers)
 
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
-        await self.write_back.flush_paths(self._library, request)
+        if request.changed_names:
+            await self.files.names_changed(request.changed_names)
+        else:
+            await self.write_back.flush_paths(self._library, request)
 
     def refresh(self) -> None:
         """Call it after the database changed."""

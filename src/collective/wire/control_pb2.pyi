@@ -2583,6 +2583,7 @@ class FlushMountsRequest(_message.Message):
     RECURSIVE_FIELD_NUMBER: _builtins.int
     OPEN_FILES_FIELD_NUMBER: _builtins.int
     AWAITS_UPLOADS_FIELD_NUMBER: _builtins.int
+    CHANGED_NAMES_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     recursive: _builtins.bool
     """also everything below them"""
@@ -2592,6 +2593,10 @@ class FlushMountsRequest(_message.Message):
     """however long they take, unless they fail"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def changed_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """instead of paths, after a command: drop stale entries of the kernel's cache"""
+
     def __init__(
         self,
         *,
@@ -2600,10 +2605,11 @@ class FlushMountsRequest(_message.Message):
         recursive: _builtins.bool = ...,
         open_files: _builtins.bool = ...,
         awaits_uploads: _builtins.bool = ...,
+        changed_names: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_uploads", b"awaits_uploads", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -440,14 +440,14 @@ class FileSystem:
 
         Raises: OSError (ESTALE), upon which Linux walks the whole path anew. Source: path-lookup.rst, LOOKUP_REVAL.
         """
-        entry = self._kernel_cache.doubtful_name(ino, self._now())
-        if entry is None:
-            return None
-        if to_write and self._changes is not None:
-            await self._changes.refresh_names(entry[0])
-        node = self.standing(*entry, ino)
-        if node is None:
-            await self._files.take_back(Stale(*entry))
+        node, is_stale = None, False
+        for entry in self._kernel_cache.doubtful_names(ino, self._now()):
+            if to_write and self._changes is not None:
+                await self._changes.refresh_names(entry[0])
+            if (node := self.standing(*entry, ino)) is None:
+                await self._files.take_back(Stale(*entry))
+                is_stale = True
+        if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")
         return node
 

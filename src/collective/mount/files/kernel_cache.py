@@ -10,7 +10,7 @@ from __future__ import annotations
 import stat
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from math import inf
@@ -25,6 +25,7 @@ Entry = tuple[int, bytes]
 
 MAXIMUM_CACHED = 50_000  # beyond it the oldest are left to their timeout
 MOST_REPLACED = 1000  # files whose names became others': a program may be about to open one by what the kernel knew
+MOST_EARLIER_NAMES = 4  # of one inode: each may cost a lookup when it is opened
 PAGE = 32  # names of a folder that are compared with one question: 0.3 ms, where each by itself takes 3 ms
 WORTH_A_PAGE = PAGE // 4
 SORTED_AT_ONCE = 100  # of what is cached: as long as a comparison
@@ -59,6 +60,7 @@ class KernelCache:
         self._owed = False
         self._nodes: OrderedDict[int, tuple[Node, float, int]] = OrderedDict()  # ino -> node, cached at, parent or 0
         self._name_of: dict[int, Entry] = {}  # ino -> the one of its entries that was cached last
+        self._earlier_names = BoundedMap[int, list[Entry]](MAXIMUM_CACHED)  # ino -> its entries before that one
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
         self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
 
@@ -88,7 +90,8 @@ class KernelCache:
             if entry in entries:
                 entries.move_to_end(entry)
             entries[entry] = (ino, now)
-            name_of[ino] = entry
+            if name_of.setdefault(ino, entry) != entry:
+                self._add_name(ino, entry)
             if self._sizes_dropped:
                 self._sizes_dropped.pop(ino, None)
         while len(nodes) > MAXIMUM_CACHED:
@@ -102,9 +105,16 @@ class KernelCache:
         entries = self._entries
         entries.pop(entry, None)
         entries[entry] = (ino, now)
-        self._name_of[ino] = entry
+        if self._name_of.setdefault(ino, entry) != entry:
+            self._add_name(ino, entry)
         if len(entries) > MAXIMUM_CACHED:
             self.take_entry(next(iter(entries)))
+
+    def _add_name(self, ino: int, entry: Entry) -> None:
+        """The kernel has a further name of the inode: a hard link, or it was renamed elsewhere."""
+        earlier = (self._name_of[ino], *self._earlier_names.get(ino, ()))
+        self._earlier_names[ino] = [one for one in earlier if one != entry][:MOST_EARLIER_NAMES]
+        self._name_of[ino] = entry
 
     def take_entry(self, entry: Entry) -> tuple[int, float] | None:
         """The kernel does not have this name any more. Its inode, and when it was cached."""
@@ -145,13 +155,22 @@ class KernelCache:
         """The name by which the kernel found this inode last, as long as that is remembered."""
         return self._name_of.get(ino)
 
-    def doubtful_name(self, ino: int, now: float) -> Entry | None:
-        """The name by which the kernel may have found this inode in its cache; None when that name is certainly still
+    def doubtful_names(self, ino: int, now: float) -> list[Entry]:
+        """The names by which the kernel may have found this inode in its cache, except those that are certainly still
         valid."""
-        entry = self._name_of.get(ino)
-        if entry is None or (cached := self._entries.get(entry)) is None:  # it became another file's, and went then
-            return None
-        return entry if now - self._timeout_seconds <= cached[1] < self._certain_since(entry[0]) else None
+        doubtful = []
+        for entry in (self._name_of.get(ino), *self._earlier_names.get(ino, ())):
+            if entry is None or (cached := self._entries.get(entry)) is None:  # it became another file's, and went then
+                continue
+            is_its_own = cached[0] == ino or entry is self._name_of.get(ino)  # the last: replaced while it is opened
+            if is_its_own and now - self._timeout_seconds <= cached[1] < self._certain_since(entry[0]):
+                doubtful.append(entry)
+        return doubtful
+
+    def stale_named(self, names: Container[bytes]) -> Iterator[Stale | None]:
+        """As `stale`, of the entries with one of these names alone."""
+        for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
+            yield None if self._entry(*entry) == ino else Stale(*entry)
 
     def taken_back(self, batch: Sequence[Stale], began: float) -> None:
         """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""

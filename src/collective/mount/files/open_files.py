@@ -21,7 +21,7 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -52,6 +52,7 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Flags of fallocate(2); the kernel refuses others itself. Source: linux/falloc.h."""
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
+REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
 DROP_SECONDS = 0.1
 """How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
 kernel's queue behind such writes: it is dropped once they are answered."""
@@ -72,7 +73,7 @@ class OpenedFile(NamedTuple):
 
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
-    `is_locked` and `take_back`."""
+    `is_locked`, `take_back` and `revalidate`."""
 
     def __init__(
         self,
@@ -98,9 +99,16 @@ class OpenFiles:
         """Whether a program of this machine has locked the file."""
         self.take_back: Callable[[Stale], Awaitable[None]] = _nothing_cached
         """Has the kernel drop a name, attributes or pages."""
+        self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
+
+    async def names_changed(self, names: Iterable[bytes]) -> None:
+        """A command has moved or removed these: the next program must not find them in the kernel's cache."""
+        if self.revalidate is not None:
+            await asyncio.wait({self._dropping.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
+        self.revalidate = None
         await self._dropping.cancel()
 
     def is_open(self, ino: int) -> bool:

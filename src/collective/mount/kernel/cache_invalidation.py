@@ -72,6 +72,10 @@ class Invalidator:
             except Exception as failure:
                 self.observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
 
+    async def revalidate(self, names: Iterable[bytes]) -> None:
+        """Have the kernel forget stale entries with these names now."""
+        await self._invalidate_stale(self.kernel_cache.stale_named(set(names)))
+
     async def _invalidate_stale(self, found: Iterable[Stale | None]) -> int:
         """Returns how many were compared."""
         batch: list[Stale] = []

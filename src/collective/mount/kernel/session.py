@@ -180,6 +180,7 @@ async def _serving(
     serving = asyncio.ensure_future(pyfuse3.main(min_tasks=IDLE_WORKERS, max_tasks=MAXIMUM_WORKERS))
     following = invalidator.follow_changes(library.names, library.changes), invalidator.follow_open_files(files.stale)
     keeper = asyncio.create_task(run_all(following))
+    files.revalidate = invalidator.revalidate
     try:
         yield serving
     finally:

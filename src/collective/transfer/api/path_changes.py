@@ -101,6 +101,9 @@ class PathChangeService:
     async def commit(self, caller: Caller, request: control_pb2.CommitRequest) -> control_pb2.CommitReply:
         """As `_commit`, with the `refusals`."""
         reply = await self._commit(caller, request)
+        if request.WhichOneof("change") in ("move_path", "remove_path"):
+            names = [posixpath.basename(path.rstrip(b"/")) for path in _flush_before(request).paths]
+            await self._flush(control_pb2.FlushMountsRequest(changed_names=names))
         reply.notes.extend(refusals := self.refusals())
         reply.refused_by_members = bool(refusals)
         return reply
