@@ -84,11 +84,13 @@ class PathChangeService:
         self, caller: Caller, request: control_pb2.FlushMountsRequest
     ) -> control_pb2.FlushMountsReply:
         request.owner = self._owner(request.owner)
+        await self.submit.outbox_sender.until_noted()
         return control_pb2.FlushMountsReply(unsent_reason=await self.submit.leases.flush_mounts(request))
 
     async def _flush(self, request: control_pb2.FlushMountsRequest, *, insists: bool = False) -> bool:
         """Whether this home's mounts have sent what they changed at these paths. A command would otherwise change a
         file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
+        await self.submit.outbox_sender.until_noted()
         try:
             return not await self.submit.leases.flush_mounts(request)
         except Unreachable:

@@ -190,6 +190,10 @@ class OutboxSender:
             await self._note_done(store, done, reply.position)
         return reply
 
+    async def until_noted(self) -> None:
+        """Return when the database shows the changes that were sent as `shown`."""
+        await self._noting.ended()
+
     async def _note_done(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
         if not self._has(store, position):
