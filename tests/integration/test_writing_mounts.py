@@ -701,3 +701,17 @@ def test_a_folder_that_a_command_has_moved_is_gone_from_the_mount_at_once(alice:
         (top / f"other/{day}").stat()
         alice.ok("mv", "/media/current", f"/media/{day}")
         assert not (top / "current").exists()
+
+
+@pytest.mark.long
+def test_what_a_killed_mount_had_sent_does_not_hide_a_later_put(alice: Home, tmp_path: Path) -> None:
+    file, source = mounted(alice, tmp_path / "one") / "file", tmp_path / "source"
+    source.write_bytes(b"later")
+    file.write_bytes(os.urandom(50_000))
+    alice.ok("put", source, "/media/file")
+    pid = mount_pid(alice, tmp_path / "one")
+    os.kill(pid, signal.SIGSTOP)
+    alice.kill()  # so that no recovery process takes the journal
+    os.kill(pid, signal.SIGKILL)
+    alice.ok("mount", tmp_path / "one")
+    assert file.read_bytes() == b"later"

@@ -599,7 +599,10 @@ class WriteBack:
         return queue
 
     def _answered(self, queue: StoreQueue, batch: list[Queued]) -> None:
+        """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
         self._settled(self._contents.answered(queue, batch))
+        with suppress(CollectiveError):  # the disk: the next sync tries again
+            self.journal.write_held()
 
     def _settled(self, settled: Settled) -> None:
         self.journal.settle(settled.seqs)
