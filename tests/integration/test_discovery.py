@@ -30,7 +30,7 @@ def network() -> Iterator[Network]:
 def events(home: Home, name: str) -> list[dict[str, Any]]:
     """What a home's coordinator logged under this name."""
     lines = (home.path / "coordinator.log").read_text().splitlines()
-    told = [json.loads(line) for line in lines if line.startswith("{")]
+    told = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]  # not half written
     return [line for line in told if line["event"] == name]
 
 
