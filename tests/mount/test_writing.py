@@ -228,6 +228,22 @@ async def test_a_file_renamed_elsewhere_is_not_written_by_its_old_name(home: Hom
         await two.files.open(ino, os.O_WRONLY | os.O_TRUNC)
 
 
+async def test_a_file_is_written_after_its_former_folder_was_removed_elsewhere(home: Home) -> None:
+    """The kernel tries only once more, so the first refusal must drop the old name."""
+    one, two = await home.mount(), await home.mount()
+    folder = (await one.files.make(top(one), b"incoming", NewInode(stat.S_IFDIR | 0o755, 0, 0))).ino
+    await create(one, folder, b"film")
+    await one.settled()
+    ino = two.files.lookup(folder, b"film").ino
+    await one.files.rename((folder, b"film"), (top(one), b"film"), 0)
+    await one.files.rmdir(top(one), b"incoming")
+    await one.settled()
+    two.files.lookup(top(two), b"film")
+    with patch.object(two.writing.files, "take_back") as take_back, pytest.raises(OSError, match="another file"):
+        await two.files.open(ino, os.O_WRONLY)
+    take_back.assert_awaited_once_with(Stale(folder, b"film"))
+
+
 async def test_a_link_that_has_the_name_meanwhile_is_for_the_kernel_to_follow(home: Home) -> None:
     """It takes an answer that is no file for an input/output error, and looks again after ESTALE."""
     mount = await home.mount()

@@ -443,7 +443,8 @@ class FileSystem:
         node, is_stale = None, False
         for entry in self._kernel_cache.doubtful_names(ino, self._now()):
             if to_write and self._changes is not None:
-                await self._changes.refresh_names(entry[0])
+                with suppress(NotFound):  # the folder is gone too
+                    await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
                 await self._files.take_back(Stale(*entry))
                 is_stale = True
