@@ -244,6 +244,24 @@ async def test_a_file_is_written_after_its_former_folder_was_removed_elsewhere(h
     take_back.assert_awaited_once_with(Stale(folder, b"film"))
 
 
+@pytest.mark.parametrize("opens_first", [True, False])
+async def test_an_open_file_keeps_what_was_written_here_when_removed_elsewhere(home: Home, opens_first: bool) -> None:
+    """Nothing is read between the upload and the removal, as in a paused player."""
+    one, two = await home.mount(), await home.mount()
+    data = os.urandom(50_000)
+    writer, node = await one.files.create(top(one), b"film", file(), os.O_WRONLY)
+    reader = await one.files.open(node.ino, os.O_RDONLY) if opens_first else None
+    await one.files.write(writer.handle, 0, data)
+    one.files.release(writer.handle)
+    reader = reader or await one.files.open(node.ino, os.O_RDONLY)
+    await one.settled()
+    await two.files.unlink(top(two), b"film")
+    await two.settled()
+    assert one.files.getattr(node.ino).size_bytes == len(data)
+    assert await one.files.read(reader.handle, 0, len(data)) == data
+    one.files.release(reader.handle)
+
+
 async def test_a_link_that_has_the_name_meanwhile_is_for_the_kernel_to_follow(home: Home) -> None:
     """It takes an answer that is no file for an input/output error, and looks again after ESTALE."""
     mount = await home.mount()

@@ -213,6 +213,8 @@ class FileContents:
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
             if not node.link_count or (place is not None and self._is_shared_memory(*place)):
                 self.write_back.orphan(node.ino)
+        if is_open:
+            self.open_inodes[node.ino].changed = file
         return file
 
     def _is_shared_memory(self, folder_ino: int, name: bytes) -> bool:

@@ -10,6 +10,7 @@ from typing import TypeVar
 from collective.catalog.models import Node
 from collective.core.bounded_map import BoundedMap
 from collective.mount.read.contents import Content
+from collective.mount.writeback.dirty_files import DirtyFile
 
 MAXIMUM_HANDLES = 65_536  # far above any open-files limit of the programs that read; a leak must show, not grow
 REMEMBERED_INODES = 16_384
@@ -41,6 +42,12 @@ class OpenInode:
     cached_end: int = 0
     keeps: bool = False
     pages_key: Hashable = None  # the oldest content of which the kernel may have pages; None: unknown
+    changed: DirtyFile | None = None  # this mount's changes since the library's content was looked up
+
+    @property
+    def sent(self) -> DirtyFile | None:
+        """`changed`, once its base has all of it. The library cannot name that content after a removal elsewhere."""
+        return None if self.changed is None or self.changed.dirty else self.changed
 
 
 @dataclass(eq=False, slots=True)

@@ -119,7 +119,7 @@ class OpenFiles:
         opened = self._open.get(ino)
         if opened is None:
             raise NotFound("there is no such file any more")
-        dirty = self._dirty(ino)
+        dirty = self._dirty(ino) or opened.sent
         return (opened.node if dirty is None else dirty.shown(opened.node)).without_name()
 
     # ------------------------------------------------------------------ open and close
@@ -243,7 +243,7 @@ class OpenFiles:
                 return
         if may_differ:
             self.invalidate_pages(opened.ino)
-        opened.node = node
+        opened.node, opened.changed = node, None
         self._use(opened, contents)
         opened.seen = counter
 
@@ -299,7 +299,7 @@ class OpenFiles:
 
     def _use_base(self, opened: OpenInode, dirty: DirtyFile) -> None:
         """From now on read the content below the changes made here."""
-        opened.seen = CHANGED_HERE
+        opened.seen, opened.changed = CHANGED_HERE, dirty
         opened.keeps = False
         self._use(opened, dirty.base)
 
@@ -344,8 +344,11 @@ class OpenFiles:
                 return await self._read_pieces(opened, pieces, offset, direct=direct)
             length = pieces[0].end - offset
         elif opened.seen != (counter := self._view.change_counter()):
-            with suppress(NotFound):  # removed: its content is the one it had
+            try:
                 self._look(opened, self._view.get(opened.ino), counter)
+            except NotFound:  # removed: its content is the one it had
+                if opened.sent is not None:
+                    self._use_base(opened, opened.sent)
         if opened.content is None:
             return opened.inline[offset : offset + length]
         if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
