@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import sqlite3
+import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -687,6 +688,23 @@ def test_folders_above_a_nested_datastore_take_files(alice: Home, tmp_path: Path
     (source / "photo").write_bytes(b"photo")
     alice.ok("put", source, "/photos/2026")
     assert sorted(os.listdir(top.parent / "photos/2026")) == ["photo", "private"]
+
+
+@pytest.mark.long
+def test_truncating_and_removing_a_name_that_was_moved_elsewhere_do_not_deadlock(alice: Home, tmp_path: Path) -> None:
+    """The removal holds the folder's lock and waits for the file's, which the truncation holds."""
+    one, two = mounted(alice, tmp_path / "one"), mounted(alice, tmp_path / "two")
+    with ThreadPoolExecutor() as pool:
+        for name in "abc":
+            (two / name).touch()
+            wait_for((one / name).exists, "the file")
+            (two / name).rename(two / f"{name}.old")
+            calls = pool.submit(os.truncate, one / name, 0), pool.submit(os.unlink, one / name)
+            try:
+                assert all(isinstance(call.exception(10), FileNotFoundError) for call in calls)
+            except TimeoutError:
+                subprocess.run(["umount", "--force", "--lazy", one.parent], check=False)  # no signal ends them
+                raise
 
 
 @pytest.mark.long

@@ -433,10 +433,10 @@ class FileSystem:
                 return self._view.get(node.ino)
         return node
 
-    async def check_name(self, ino: int, *, to_write: bool) -> Node | None:
+    async def check_name(self, ino: int, *, to_write: bool, holds_inode: bool = False) -> Node | None:
         """The kernel names an inode alone. If the name it knows that by stands for another one since (another mount or
         home renamed it a moment ago), it has to look again, else one file is taken for the other. The node, if the name
-        had to be looked up.
+        had to be looked up. `holds_inode`: the kernel has locked the inode for this request, as for truncate(2).
 
         Raises: OSError (ESTALE), upon which Linux walks the whole path anew. Source: path-lookup.rst, LOOKUP_REVAL.
         """
@@ -446,7 +446,7 @@ class FileSystem:
                 with suppress(NotFound):  # the folder is gone too
                     await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
-                await self._files.take_back(Stale(*entry))
+                await self._files.drop_name(Stale(*entry), holds_inode=holds_inode)
                 is_stale = True
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")

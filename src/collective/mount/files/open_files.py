@@ -21,7 +21,7 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -97,7 +97,7 @@ class OpenFiles:
         self.ends = KnownEnds()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
-        self.take_back: Callable[[Stale], Awaitable[None]] = _nothing_cached
+        self.take_back: Callable[[Stale], Coroutine[None, None, None]] = _nothing_cached
         """Has the kernel drop a name, attributes or pages."""
         self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
 
@@ -105,6 +105,12 @@ class OpenFiles:
         """A command has moved or removed these: the next program must not find them in the kernel's cache."""
         if self.revalidate is not None:
             await asyncio.wait({self._dropping.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
+
+    async def drop_name(self, name: Stale, *, holds_inode: bool) -> None:
+        """Have the kernel drop a name, for which it locks the folder. A request that `holds_inode` waits only briefly:
+        an unlink or rename may hold the folder until it gets that inode."""
+        timeout = REVALIDATE_SECONDS if holds_inode else None
+        await asyncio.wait({self._dropping.start(self.take_back(name))}, timeout=timeout)
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
