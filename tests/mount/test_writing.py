@@ -262,6 +262,22 @@ async def test_an_open_file_keeps_what_was_written_here_when_removed_elsewhere(h
     one.files.release(reader.handle)
 
 
+async def test_an_open_file_does_not_shrink_when_removed_elsewhere(home: Home) -> None:
+    one, two = await home.mount(), await home.mount()
+    log, node = await one.files.create(top(one), b"log", file(), os.O_RDWR)
+    await one.files.write(log.handle, 0, b"one")
+    reader = await one.files.open(node.ino, os.O_RDONLY)
+    one.files.release(log.handle)
+    await one.settled()
+    await create(two, top(two), b"log", b"two", os.O_APPEND)
+    await two.settled()
+    assert one.files.getattr(node.ino).size_bytes == 6
+    await two.files.unlink(top(two), b"log")
+    await two.settled()
+    assert await one.files.read(reader.handle, 0, 6) == b"onetwo"
+    one.files.release(reader.handle)
+
+
 async def test_a_link_that_has_the_name_meanwhile_is_for_the_kernel_to_follow(home: Home) -> None:
     """It takes an answer that is no file for an input/output error, and looks again after ESTALE."""
     mount = await home.mount()

@@ -273,7 +273,7 @@ class OpenFiles:
         if opened is None:
             return node
         counter = self._view.change_counter()
-        if opened.seen not in (CHANGED_HERE, counter):
+        if opened.seen != counter and self._dirty(node.ino) is None:
             with suppress(NotFound):
                 node = self._view.get(node.ino)
                 self._look(opened, node, counter)
