@@ -679,7 +679,9 @@ def test_the_end_of_a_lazily_unmounted_process_leaves_the_next_mount(alice: Home
 @pytest.mark.long
 def test_folders_above_a_nested_datastore_take_files(alice: Home, tmp_path: Path) -> None:
     top, source = mounted(alice, tmp_path / "one"), tmp_path / "source"
-    alice.ok("datastore", "create", "/media/films/new/kids")
+    alice.ok("datastore", "create", "/media/films/new/kids/young")
+    alice.ok("datastore", "rename", "/media/films/new/kids/young", "/media/films/new/kids")  # no folder is in the way
+    alice.ok("mkdir", "-p", "/media/films/new")
     (top / "films/new/film").write_bytes(b"film")
     assert sorted(os.listdir(top / "films/new")) == ["film", "kids"]
     for path in ("/photos/2026/private", "/photos"):

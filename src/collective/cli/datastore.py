@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from shlex import quote
 from typing import Any
 
@@ -16,8 +15,7 @@ from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
-from collective.core.address import member_domain
-from collective.core.errors import CollectiveError, Conflict, NotFound, Refused, Unreachable
+from collective.core.errors import Conflict, NotFound, Refused, Unreachable
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
@@ -238,25 +236,12 @@ def _call_confirmed(
 ) -> control_pb2.DataStoreReply:
     """Make the call. If other members' DataStores would then show elsewhere at this home, ask the person first."""
     try:
-        reply = call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
+        return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
     except Conflict as error:
         if "--yes" not in error.hint or not confirmed(f"{error.message}. Have both?"):
             raise
-        request.may_move_others = True
-        reply = call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
-    _make_parents(home, reply.datastore)
-    return reply
-
-
-def _make_parents(home: Home, store: control_pb2.DataStoreInfo) -> None:
-    """Create the folders between a nested DataStore and the outer one, so that mounts can write there."""
-    folder = store.path.rpartition(b"/")[0]
-    if folder.count(b"/") > 1:
-        with suppress(CollectiveError):  # there is no outer one, or a file is in the way
-            commit(
-                home,
-                make_directory=control_pb2.MakeDirectory(path=folder, owner=member_domain(store.owner), parents=True),
-            )
+    request.may_move_others = True
+    return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
 
 
 def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
