@@ -24,6 +24,7 @@ from collective.catalog.adopted_datastores import adopt_datastore, adoptable_fro
 from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import DataStore
+from collective.catalog.purge import purge, release_purged
 from collective.catalog.retention import pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
@@ -345,3 +346,39 @@ def test_hard_links_stay_one_file(world: World, monkeypatch: pytest.MonkeyPatch,
     new = world.adopt(world.bob)
     nodes = map(world.carol.reader.tree.find, (b"/media/a", b"/media/b", b"/media/films/list"))
     assert {(node.store_id, node.number, node.link_count) for node in nodes} == {(new.feed_id, file.number, 3)}
+
+
+def released_at(catalog: Catalog) -> set[tuple[bytes, bytes]]:
+    return set(catalog.database.rows("SELECT feed_id, version_id FROM versions WHERE released"))
+
+
+def test_a_purge_gives_up_the_copies_of_one_home(world: World) -> None:
+    carol, old = world.carol, world.old.feed_id
+    pins.pin(carol.writer, carol.reader.tree.resolve(b"/media/films"))
+    world.remove_alice()
+    list(purge(carol.writer, ALICE))
+    world.federation.sync()
+    assert released_at(carol) == {(old, film) for film in world.films}
+    assert (carol.reader.tree.find(b"/media"), pins.pinned(carol.writer)) == (None, [])
+    check_copies(carol)
+    assert world.bob.reader.tree.find(b"/media/films/list")
+    assert (released_at(world.bob), world.bob.reader.holders(old, world.films[0])) == (set(), [])
+
+
+def test_a_purge_waits_until_an_adopter_has_the_files(world: World) -> None:
+    carol = world.carol
+    pins.pin(carol.writer, carol.reader.tree.resolve(b"/media/films"))
+    world.remove_alice()
+    next(adopt_datastore(world.bob.writer, world.bob.reader.store(world.old.feed_id), b"/media", 0.0))
+    world.federation.sync()
+    list(purge(carol.writer, ALICE))
+    assert not released_at(carol)
+    new = world.adopt(world.bob)
+    list(purge(carol.writer, ALICE))
+    assert not released_at(carol)
+    assert [one.store.feed_id for one in pins.pinned(carol.writer)] == [new.feed_id]
+    holdings.hold(world.bob.writer, new.feed_id, world.films[:1])
+    world.federation.sync()
+    list(release_purged(carol.writer))
+    assert released_at(carol) == {(world.old.feed_id, world.films[0])}
+    assert CAROL in carol.reader.holders(new.feed_id, world.films[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,8 @@ from support.homes import Federation, Home, chunks_of, wait_for
 pytestmark = [pytest.mark.long, pytest.mark.timeout(200)]
 
 
-def has_all_copies(home: Home) -> bool:
-    return home.ok("datastore", "show", "/media", "--json").json["below_target"] == 0
+def has_all_copies(home: Home, path: str = "/media") -> bool:
+    return home.ok("datastore", "show", path, "--json").json["below_target"] == 0
 
 
 def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_path: Path) -> None:
@@ -26,6 +27,12 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     alice.ok("datastore", "create", "/media", "--replicas", "3")
     alice.ok("datastore", "grant", "/media", "read", "*@media.collective")
     alice.ok("put", film, "/media/film", "--level", "two")
+    backup = tmp_path / "backup"
+    backup.write_bytes(os.urandom(3_000_000))
+    alice.ok("datastore", "create", "/backups")
+    alice.ok("put", backup, "/backups/monday")
+    wait_for(lambda: has_all_copies(alice, "/backups"), "the backup at all three homes")
+    assert "relies on the copies" in carol.run("federation", "purge", "alice", "--yes").err
     refused = bob.run("datastore", "adopt", "/media")
     assert refused.code == 1
     assert "alice@media.collective is a member" in refused.err
@@ -45,3 +52,14 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     carol.ok("get", "/media/film", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == film.read_bytes()
     assert before["carol"].items() <= chunks_of(carol).items(), "nothing was sent again"
+
+    listed = carol.run("federation", "purge", "alice")
+    assert listed.code == 1
+    assert "/backups: nobody has adopted it; this home deletes its copies of 1 file, 3.00 MB\n" in listed.out
+    assert "/backups" in carol.ok("datastore", "list").out
+    carol.ok("federation", "purge", "alice", "--yes")
+    assert "/backups" not in carol.ok("datastore", "list").out
+    wait_for(lambda: "1 may be lost for good" in bob.run("federation", "purge", "alice").out, "bob's to be the last")
+    bob.stop()
+    carol.ok("get", "/media/film", tmp_path / "kept")
+    assert (tmp_path / "kept").read_bytes() == film.read_bytes()

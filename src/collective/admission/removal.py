@@ -120,7 +120,7 @@ class RemovalService:
                     " or stolen home has to finish `collective recover` first"
                 )
             elif store.owner == domain:
-                yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
+                yield f"{path}: nothing changes in it any more; what others hold of it stays until `federation purge`"
             elif store.owner == self.catalog.own_domain:
                 counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
                 if alone := counts.versions_with_fewer(1, others):

@@ -72,6 +72,18 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     ]
 
 
+def adopters_of(writer: FeedWriter, old: DataStore) -> list[DataStore]:
+    """The DataStores in which members have adopted a removed member's, or are adopting it."""
+    return [
+        store
+        for store in writer.reader.datastores()
+        if store.adopts == old.feed_id
+        and store.owner not in writer.reader.removed_members()
+        and _may_have_adopted(writer, store, old)
+        and (store.adopted_whole or store.path == store.path_before)  # else given up and deleted
+    ]
+
+
 def release_replaced(writer: FeedWriter) -> Iterator[None]:
     """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
     it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
@@ -98,12 +110,7 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
 
 def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
     """This home's DataStore that an adoption before began. Raises: Conflict."""
-    removed = writer.reader.removed_members()
-    for store in writer.reader.datastores():
-        if store.adopts != old.feed_id or store.owner in removed or not _may_have_adopted(writer, store, old):
-            continue
-        if store.is_being_adopted and store.path != store.path_before:
-            continue  # given up and deleted
+    for store in adopters_of(writer, old):
         shown = path_text(store.path_before)
         if store.owner != writer.own_domain:
             whose = member_identity(store.owner)

@@ -56,7 +56,7 @@ class DataStore:
     limits: control_pb2.DataStoreLimits  # as `limits_of` gives them; shared, and not to be changed
     adopts: bytes = b""  # the id of a removed member's DataStore whose files are in this one …
     adopted_whole: bool = False  # … all of them
-    is_hidden: bool = False  # its files are read in one that adopted them; or another member still brings them
+    is_hidden: bool = False  # adopted, or purged here; or another member is still adopting files into it
 
     @property
     def is_being_adopted(self) -> bool:

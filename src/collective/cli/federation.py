@@ -15,6 +15,7 @@ from collective.cli.lazy import LazyGroup
         "join": ("founding:join", "become a member, with a code or a file"),
         "members": ("members:members", "list the members and their state"),
         "remove": ("members:remove", "end a member's access, after showing the consequences"),
+        "purge": ("members:purge", "delete this home's copies of a removed member's files"),
         "deputy": ("members:deputy", "name a member who can take over from this home"),
         "take-over": ("members:take_over", "admit members here, when the home that did is gone"),
         "leave": ("members:leave", "leave the federation, after showing the consequences"),

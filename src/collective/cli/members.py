@@ -1,11 +1,11 @@
-"""`federation members | remove | leave | deputy | take-over`."""
+"""`federation members | remove | purge | leave | deputy | take-over`."""
 
 from __future__ import annotations
 
 import click
 
 from collective.cli.arguments import current_folder, current_home
-from collective.cli.calls import call, read_status
+from collective.cli.calls import LARGE_CHANGE_SECONDS, call, read_status
 from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
@@ -60,6 +60,24 @@ def remove(member: str, now: bool, dry_run: bool) -> None:
     say_lines(reply.means, "  - ")
     if not reply.removed and not dry_run:
         raise Refused("nothing was done", f"if that is what you want: collective federation remove {member} --now")
+
+
+@click.command()
+@click.argument("member")
+@click.option("--yes", is_flag=True, help="Delete them. Without it the consequences are listed and nothing is done.")
+@json_option
+def purge(member: str, yes: bool) -> None:
+    """Delete this home's copies of the files that the removed MEMBER owned, to free their space.
+
+    This cannot be taken back. What a member has adopted stays (`datastore adopt`).
+    """
+    request = control_pb2.PurgeMemberRequest(member=member, really=yes)
+    reply = call(current_folder(), request, control_pb2.PurgeMemberReply, LARGE_CHANGE_SECONDS, need_running=True)
+    print_result({"member": reply.member, "purged": yes, "means": list(reply.means)})
+    say(f"{reply.member} is purged, which means:" if yes else f"Purging {reply.member} means:")
+    say_lines(reply.means, "  - ")
+    if not yes:
+        raise Refused("nothing was done", f"if that is what you want: collective federation purge {member} --yes")
 
 
 @click.command()

@@ -231,6 +231,7 @@ RPC: Mapping[str, Method] = {
     ),
     "Control/Leave": Method(OWNER, changes="this home's membership"),
     "Control/RemoveMember": Method(OWNER, "holding the root key", changes="who is a member"),
+    "Control/PurgeMember": Method(OWNER, changes="this home's copies of a removed member's files: they are deleted"),
     "Control/AddDeputy": Method(OWNER, "holding the root key", changes="who may take over admitting members, for good"),
     "Control/TakeOver": Method(
         OWNER, "being a deputy, while the home that admits members is silent", changes="who does"

@@ -3415,6 +3415,53 @@ class RemoveMemberReply(_message.Message):
 Global___RemoveMemberReply: _TypeAlias = RemoveMemberReply  # noqa: Y015
 
 @_typing.final
+class PurgeMemberRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    REALLY_FIELD_NUMBER: _builtins.int
+    member: _builtins.str
+    """a name or domain"""
+    really: _builtins.bool
+    def __init__(
+        self,
+        *,
+        member: _builtins.str = ...,
+        really: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "really", b"really"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeMemberRequest: _TypeAlias = PurgeMemberRequest  # noqa: Y015
+
+@_typing.final
+class PurgeMemberReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    MEANS_FIELD_NUMBER: _builtins.int
+    member: _builtins.str
+    """domain"""
+    @_builtins.property
+    def means(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        member: _builtins.str = ...,
+        means: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["means", b"means", "member", b"member"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeMemberReply: _TypeAlias = PurgeMemberReply  # noqa: Y015
+
+@_typing.final
 class RevokeMachineRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -246,6 +246,10 @@ class Database:
         query = "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)"
         self.execute(query, f" {tree} ", f" {new_tree} ")
 
+    def delete_marks(self, tree: int) -> None:
+        """Delete what `move_marks` moves."""
+        self.execute("DELETE FROM meta WHERE instr(key, ?)", f" {tree} ")
+
     def add_triggers(self, script: str, **functions: Callable[..., None]) -> None:
         """Create temporary triggers, which may call these functions. Under `lock`, outside a change."""
         if self._writing is None:

@@ -195,7 +195,12 @@ class Reader:
                 )
             )
             prefixes.add(stores[-1].inode_prefix)
-        return self._with_adopted(stores)
+        stores = self._with_adopted(stores)
+        return [replace(store, is_hidden=True) if self.is_purged(store.owner) else store for store in stores]
+
+    def is_purged(self, member: str) -> bool:
+        """Whether this home has given up a removed member's DataStores (catalog/purge)."""
+        return bool(self.database.meta(purged_key(member))) and member in self.removed_members()
 
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
         """The same, where those that took over all files of a removed member's, and can be read here, stand in its
@@ -625,3 +630,8 @@ def _is_intact(entry: bytes, digest: object) -> bool:
         return parse_entry(entry).hash == digest
     except Corrupt:
         return False
+
+
+def purged_key(member: str) -> str:
+    """In the table `meta`."""
+    return f"purged:{member}"

@@ -13,6 +13,7 @@ from collective.daemon.own_disks import disk_reader
 from collective.net.methods import Handler
 from collective.transfer.api.chunk_places import ChunkPlaces
 from collective.transfer.api.pins import PinService
+from collective.transfer.api.purge import PurgeService
 from collective.transfer.api.trash import TrashService
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.deletion.rounds import Deletion
@@ -99,11 +100,15 @@ class Storage:
         """By method."""
         context = self._context
         trash = TrashService(context.catalog, self.deletion)
+        purging = PurgeService(
+            context.catalog, self.deletion, context.own.federation_domain, self.withdrawal.unconfirmed
+        )
         return {
             "ShowChunks": ChunkPlaces(context.catalog, context.nodes, self._fetch_pages, context.book.present).show,
             "ReadSegments": self.relay.read_segments,
             "ListRemoved": trash.list_removed,
             "EmptyTrash": trash.empty,
+            "PurgeMember": purging.purge,
             "ListFilesAt": trash.list_files_at,
             "Pin": PinService(context.catalog, self.kept_copies).pin,
             "DrainNode": self.drain.answer,

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import release_replaced
 from collective.catalog.hosted import counted_here, note_counted
+from collective.catalog.purge import release_purged
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
@@ -193,6 +194,7 @@ class Deletion:
                 raise Conflict("; ".join(reasons), "it goes on by itself")
             await self._note_long_uploads()
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
+            await in_slices(self.catalog.write, release_purged(self.catalog.writer))
             lacking_bytes = lacking_room(*nodes_room(self.nodes.all())) if self.is_full() else 0
             unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)

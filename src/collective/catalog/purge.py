@@ -1,0 +1,57 @@
+"""Gives up this home's copies of a removed member's DataStores, which no owner can release any more."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adopters_of, release_replaced
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.holdings import STATED_HERE, lose
+from collective.catalog.models import DataStore
+from collective.catalog.queries.reader import purged_key
+from collective.catalog.state.stores import note_change, note_joined
+
+
+def purge(writer: FeedWriter, owner: str) -> Iterator[None]:
+    """Hide a removed member's DataStores at this home, end their pins and release their versions. A change at each
+    step; after an interruption the next round of deletion releases the rest."""
+    yield from release_replaced(writer)  # moves the pins of what was adopted
+    with writer.database.change():
+        writer.database.set_meta(purged_key(owner), 1)
+        note_joined(writer.database)
+        note_change(writer.database)
+    yield from release_purged(writer)
+
+
+def release_purged(writer: FeedWriter) -> Iterator[None]:
+    """Release the versions of purged members, and state their copies as lost. A change at each step."""
+    for store in writer.reader.datastores():
+        if writer.reader.is_purged(store.owner):
+            yield from _release(writer, store)
+
+
+def _release(writer: FeedWriter, store: DataStore) -> Iterator[None]:
+    """All but what an adopter may still have to fetch from here."""
+    adopters = adopters_of(writer, store)
+    if any(one.is_being_adopted for one in adopters):
+        return
+    writer.database.delete_marks(store.store_number)
+    lacked = "SELECT 1 FROM copies WHERE feed_id = ? AND domain = ? AND version_id = ? AND NOT held AND NOT released"
+    for rows in writer.database.batches(
+        f"SELECT version_id, {STATED_HERE} FROM versions v WHERE feed_id = ?2 AND version_id > ?3 AND NOT released"
+        " ORDER BY version_id",
+        writer.own_domain,
+        store.feed_id,
+        after=(b"",),
+        size=VERSIONS_AT_ONCE,
+    ):
+        going = {
+            (store.feed_id, version_id): is_here
+            for version_id, is_here in rows
+            if not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adopters)
+        }
+        with writer.database.change():
+            lose(writer, [version for version, is_here in going.items() if is_here])
+            statement = "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?"
+            writer.database.execute_many(statement, list(going))
+        yield
