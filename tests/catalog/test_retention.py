@@ -14,7 +14,7 @@ from support.catalogs import TestFederation, commit_path, operation_id, plan_pat
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
-from collective.catalog.queries.space_used import UsageBook
+from collective.catalog.queries.space_used import FileUsage
 from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
@@ -349,7 +349,7 @@ def test_member_quotas_read_only_the_history_of_each_edited_file(federation: Tes
     def cost(more: int) -> int:
         add_history(alice, store, more, "many files")
         alice.database.execute("UPDATE inodes SET content_actor = 'client@bob.media.collective'")
-        return steps(alice, lambda: UsageBook().of(alice.reader, limited))
+        return steps(alice, lambda: FileUsage().of(alice.reader, limited))
 
     few = cost(30)
     assert cost(270) < 12 * few

@@ -370,7 +370,7 @@ def test_a_change_of_anothers_file_is_counted_without_reading_all_files(federati
     bob, files = Bob(federation, alice), 300
     put_versions(alice, bob.store, files, [alice.own_domain])
     put(alice, b"/safe/hers", bytes(10))
-    store, book = alice.reader.store(bob.store), alice.writer.files_by_member
+    store, usage = alice.reader.store(bob.store), alice.writer.files_by_member
     assert steps(alice, lambda: count_used(alice.reader, store, [2])) < files
     for change in (
         lambda: bob.write(b"/safe/hers", 100),
@@ -380,8 +380,8 @@ def test_a_change_of_anothers_file_is_counted_without_reading_all_files(federati
         lambda: bob.unlink(b"hers"),
     ):
         assert change() == 0
-        assert steps(alice, lambda: book.of(alice.reader, store)) < files
-        assert Counter(book.of(alice.reader, store)) == count_used(alice.reader, store)
+        assert steps(alice, lambda: usage.of(alice.reader, store)) < files
+        assert Counter(usage.of(alice.reader, store)) == count_used(alice.reader, store)
 
 
 def test_a_quota_that_is_set_later_counts_what_the_member_added_to_anothers_file(federation: TestFederation) -> None:

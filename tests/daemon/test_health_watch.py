@@ -13,7 +13,7 @@ from collective.core.observe import SILENT
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.health_watch import AlertService, HealthWatch, configured_senders
 from collective.health.alert_messages import Alert
-from collective.health.alerts import AlertBook
+from collective.health.alerts import AlertState
 from collective.health.history import HealthHistory
 
 BOB = "bob.media.collective"
@@ -84,6 +84,6 @@ def test_a_week_of_reconnecting_routers_is_silent_and_a_burnt_home_is_told() -> 
 def test_what_was_sent_is_remembered_from_a_name_with_the_topic() -> None:
     """Else an upgrade would repeat each alert, and never report the end of one that is over."""
     config = AlertsSection.model_validate({"webhooks": [{"type": "ntfy", "url": "https://ntfy.example.org/alarms"}]})
-    books = {"ntfy at https://ntfy.example.org/alarms": AlertBook(), "a phone": AlertBook()}
-    AlertService("alice.media.collective", configured_senders(config), books, 600, SILENT)
-    assert list(books) == ["ntfy at https://ntfy.example.org"]
+    states = {"ntfy at https://ntfy.example.org/alarms": AlertState(), "a phone": AlertState()}
+    AlertService("alice.media.collective", configured_senders(config), states, 600, SILENT)
+    assert list(states) == ["ntfy at https://ntfy.example.org"]

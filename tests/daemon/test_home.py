@@ -33,29 +33,29 @@ from collective.net.paths.choice import PathRules
 from collective.wire import admission_pb2, feed_pb2
 
 
-def book(place: str) -> dict[str, list[feed_pb2.Endpoint]]:
+def saved(place: str) -> dict[str, list[feed_pb2.Endpoint]]:
     return {"bob.media.collective": [feed_pb2.Endpoint(type="lan", grpc=place)]}
 
 
-def test_a_book_that_was_saved_again_is_told_once(tmp_path: Path) -> None:
+def test_a_peer_directory_that_was_saved_again_is_told_once(tmp_path: Path) -> None:
     """Also when there was none before; one that is broken, or gone, tells nothing."""
     home = Home(tmp_path)
     saved_since = home.peers_saved_since()
     assert saved_since() is None
     for place in ("192.0.2.1:8001", "192.0.2.2:8001"):
-        home.save_peers(book(place))
-        assert saved_since() == book(place)
+        home.save_peers(saved(place))
+        assert saved_since() == saved(place)
         assert saved_since() is None
-    unheard_of = MessageToDict(book("192.0.2.9:8001")["bob.media.collective"][0]) | {"ofALaterVersion": 1}
+    unheard_of = MessageToDict(saved("192.0.2.9:8001")["bob.media.collective"][0]) | {"ofALaterVersion": 1}
     for broken in ("{", '{"bob.media.collective": null}', '{"bob.media.collective": [{"grpc": 5}]}', "[]"):
         (tmp_path / "peers.json").write_text(broken)
         assert saved_since() is None
     (tmp_path / "peers.json").write_text(json.dumps({"bob.media.collective": [unheard_of]}))
-    assert saved_since() == book("192.0.2.9:8001")
+    assert saved_since() == saved("192.0.2.9:8001")
     (tmp_path / "peers.json").unlink()
     assert saved_since() is None
-    home.save_peers(book("192.0.2.3:8001"))
-    assert saved_since() == book("192.0.2.3:8001")
+    home.save_peers(saved("192.0.2.3:8001"))
+    assert saved_since() == saved("192.0.2.3:8001")
 
 
 @pytest.mark.parametrize("storage", ["disk", "s3://films/alice"])
@@ -221,7 +221,7 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
     home, disk, synced = Home(tmp_path), tmp_path / "disk", synced_inodes(monkeypatch)
     settings = NodeSettings("node-01", "", "", disk, storage_bytes=1)
     await (await _open_disk(home, settings, KEY)).close()
-    home.save_peers(book("192.0.2.1:8001"))
+    home.save_peers(saved("192.0.2.1:8001"))
     home.note_draining(["node-02"])
     home.note_start("coordinator --storage 1GB")
     token = make_dashboard_token(home)
@@ -230,7 +230,7 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
     for path in tmp_path.rglob("*"):
         if path.is_file() and path.stat().st_ino not in synced:
             path.write_bytes(left)
-    assert (home.saved_peers(), home.draining(), dashboard_token(home)) == (book("192.0.2.1:8001"), ["node-02"], token)
+    assert (home.saved_peers(), home.draining(), dashboard_token(home)) == (saved("192.0.2.1:8001"), ["node-02"], token)
     assert home.start_line.endswith("--storage 1GB")
     (tmp_path / "peers.json").write_bytes(left)  # by an earlier release
     assert home.saved_peers() == {}

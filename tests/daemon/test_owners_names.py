@@ -35,8 +35,8 @@ class Owner:
             feed_pb2.Endpoint(grpc="10.0.0.1:8001", lane="10.0.0.1:8002"),
             feed_pb2.Endpoint(grpc="10.0.0.2:8001"),
         ]
-        book = SimpleNamespace(endpoints=lambda domain: places)
-        calls = PeerCalls(cast(Any, None), cast(Any, book), Paths(ManualClock()), cast(Any, self))
+        peer_directory = SimpleNamespace(endpoints=lambda domain: places)
+        calls = PeerCalls(cast(Any, None), cast(Any, peer_directory), Paths(ManualClock()), cast(Any, self))
         self.names = CoordinatorClient(cast(Any, SimpleNamespace(coordinators=calls)), 1, ManualClock(), SILENT)
 
     async def soon(

@@ -40,7 +40,7 @@ async def test_a_home_is_back_when_its_disk_is(nodes: tuple[str, ...], monkeypat
         fetcher=SimpleNamespace(absences=absences, connections=SimpleNamespace(get=dial)),
         provider=SimpleNamespace(ping=ping, is_far=lambda domain: False),
         coordinators=SimpleNamespace(located=lambda domain, node: node),
-        book=SimpleNamespace(domains=lambda: [BOB], endpoints=lambda domain: []),
+        peer_directory=SimpleNamespace(domains=lambda: [BOB], endpoints=lambda domain: []),
         credentials=SimpleNamespace(identity=SimpleNamespace(member_domain="alice.media.collective")),
     )
     monkeypatch.setattr("collective.daemon.library_client.asyncio.sleep", sleep)

@@ -10,7 +10,7 @@ import pytest
 from collective.core.address import FederatedAddress
 from collective.health import Finding
 from collective.health.alert_messages import MOST_BYTES, write_alert, write_webhook
-from collective.health.alerts import AlertBook, Due
+from collective.health.alerts import AlertState, Due
 from collective.health.expected_absence import parse_machine_names, without_expected
 
 LOOK = 30.0
@@ -22,64 +22,64 @@ def away(domain: str, text: str = "cannot be reached") -> Finding:
     return Finding("warning", f"{domain} {text}", "", "member-down", domain)
 
 
-def live(book: AlertBook, hours: Iterable[tuple[float, list[Finding]]], accepts: bool = True) -> list[Due]:
+def live(state: AlertState, hours: Iterable[tuple[float, list[Finding]]], accepts: bool = True) -> list[Due]:
     """The messages of a time in which it was so for so many hours each."""
     sent = []
     for length, findings in hours:
         for _ in range(round(length * 3600 / LOOK)):
-            if due := book.look(findings, LOOK):
+            if due := state.look(findings, LOOK):
                 sent.append(due)
                 if accepts:
-                    book.accepted(due)
+                    state.accepted(due)
                 else:
-                    book.failed()
+                    state.failed()
     return sent
 
 
 def test_a_router_that_reconnects_every_night_is_no_news_and_a_burnt_home_is() -> None:
     """A week, restarted every day: silence; then one message, and none again."""
-    book = AlertBook()
+    state = AlertState()
     both = [away(BOB), away(CAROL)]
     for _ in range(7):
-        assert live(book, [(23.9, []), (0.1, both)]) == []
-        book = AlertBook.read(json.loads(json.dumps(book.to_document())))
-    (told,) = live(book, [(7 * 24, [away(BOB)])])
+        assert live(state, [(23.9, []), (0.1, both)]) == []
+        state = AlertState.read(json.loads(json.dumps(state.to_document())))
+    (told,) = live(state, [(7 * 24, [away(BOB)])])
     assert told == Due((away(BOB),), ())
 
 
 def test_a_problem_is_told_once_and_once_when_it_is_over() -> None:
     """Its figures may change meanwhile, and it may be gone for a moment."""
-    book = AlertBook()
+    state = AlertState()
     few, many = (Finding("warning", f"{count} files lack copies", "", "copies-missing", "/media") for count in (1, 99))
-    sent = live(book, [(1, [few]), (1, [many]), (0.1, []), (5, [few]), (1, []), (5, [])])
+    sent = live(state, [(1, [few]), (1, [many]), (0.1, []), (5, [few]), (1, []), (5, [])])
     assert [(len(due.new), len(due.over)) for due in sent] == [(1, 0), (0, 1)]
-    assert book.problems == {}
+    assert state.problems == {}
 
 
 def test_all_that_is_due_goes_in_one_message_that_is_repeated_until_it_is_accepted() -> None:
-    book = AlertBook()
-    refused = live(book, [(24, [away(BOB), away(CAROL)])], accepts=False)
+    state = AlertState()
+    refused = live(state, [(24, [away(BOB), away(CAROL)])], accepts=False)
     assert {len(due.new) for due in refused} == {2}
     assert 24 < len(refused) < 40  # at most hourly in the end
-    assert len(live(book, [(24, [away(BOB), away(CAROL)])])) == 1
+    assert len(live(state, [(24, [away(BOB), away(CAROL)])])) == 1
 
 
 def test_a_problem_that_ended_while_no_message_arrived_is_reported_as_over() -> None:
     """Such as an outage of the home's own line. That message also ends the warning that alerts do not arrive."""
-    book = AlertBook()
-    assert live(book, [(3, [away(BOB)])], accepts=False)
-    assert live(book, [(2, [])]) == [Due((), (away(BOB),))]
+    state = AlertState()
+    assert live(state, [(3, [away(BOB)])], accepts=False)
+    assert live(state, [(2, [])]) == [Due((), (away(BOB),))]
 
 
 def test_a_problem_that_is_there_most_of_the_time_is_reported() -> None:
     """A process that crashes again and again; one that is away for a minute in five causes no alert."""
-    assert len(live(AlertBook(), [(4 / 60, [away(BOB)]), (1 / 60, [])] * 50)) == 1
-    assert live(AlertBook(), [(1 / 60, [away(BOB)]), (4 / 60, [])] * 50) == []
+    assert len(live(AlertState(), [(4 / 60, [away(BOB)]), (1 / 60, [])] * 50)) == 1
+    assert live(AlertState(), [(1 / 60, [away(BOB)]), (4 / 60, [])] * 50) == []
 
 
 def test_a_warning_that_becomes_an_error_is_reported_again_once() -> None:
     little, nothing = (Finding(severity, severity, "", "home-disk-full") for severity in ("warning", "error"))
-    sent = live(AlertBook(), [(1, [little]), (1, [nothing])] * 3)
+    sent = live(AlertState(), [(1, [little]), (1, [nothing])] * 3)
     assert [due.new for due in sent] == [(little,), (nothing,)]
 
 

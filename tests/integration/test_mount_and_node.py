@@ -333,7 +333,7 @@ def test_a_home_that_told_nobody_where_it_is(federation: Federation, needs_fuse:
 
 
 def tell(home: Home, other: Home) -> None:
-    """Write into a home's book where another is, as its coordinator does when it has found it."""
+    """Write into a home's peer directory where another is, as its coordinator does when it has found it."""
     place = {"type": "lan", "grpc": f"{other.address}:{other.ports[0]}", "lane": f"{other.address}:{other.ports[1]}"}
     (home.path / "peers.json.new").write_text(json.dumps({f"{other.name}.media.collective": [place]}))
     (home.path / "peers.json.new").replace(home.path / "peers.json")

@@ -1,6 +1,6 @@
 """Simulated homes: real catalogues under the coordinator's real drivers, in virtual time, on a street of one seed.
 
-What a `Home` has on its disk outlives it: database, kept heads, gossip's state, the book of endpoints. A `Life` is one
+What a `Home` has on its disk outlives it: database, kept heads, gossip's state, the peer directory. A `Life` is one
 run of its coordinator: gossip, pulls and pushes, queueing and forwarding, waking up, background care, joined as
 daemon/coordinator/wiring joins them, over `Wire` instead of TLS. Everything in it is the product's own code; not
 simulated: chunks and nodes, mounts, certificates on connections (the wire knows who calls; a removed member is
@@ -108,7 +108,7 @@ class Home:
         self.skew = skew
         self.place = f"{self.domain}:8001"
         self.gossip_state = b""
-        self.book: dict[str, list[feed_pb2.Endpoint]] = {}
+        self.saved_peers: dict[str, list[feed_pb2.Endpoint]] = {}
         self.copies: list[bytes] = []  # of the database, as backups would have it
         self.dies_before_keeping = False
         self.disk_is_full = False
@@ -219,9 +219,9 @@ class Life:
         catalog.write, catalog.observer = self.write, home.witness
         paths = Paths(clock, is_current=lambda domain: True)
         self.wire: Any = Wire(street, self, paths)
-        self.book = PeerDirectory(catalog.reader, home.book, self._save_book)
+        self.peer_directory = PeerDirectory(catalog.reader, home.saved_peers, self._save_peers)
         address = FederatedAddress("coord", home.domain)
-        coordinators = self.coordinators = PeerCalls(lambda: self.wire, self.book, paths, self.wire)
+        coordinators = self.coordinators = PeerCalls(lambda: self.wire, self.peer_directory, paths, self.wire)
         taker = EntryTaker(catalog, coordinators, self._after_receive, self._no_snapshot)
         self.gossiping = self._join_gossip(taker, address)
         self.recall = RollbackRecovery(catalog, taker, coordinators)
@@ -259,7 +259,7 @@ class Life:
 
     async def _by_domain(self, domain: str) -> list[str]:
         """What DNS says of a member that told nothing: a place where nobody is."""
-        return [] if self.book.endpoints(domain) else [f"{domain}:8001"]
+        return [] if self.peer_directory.endpoints(domain) else [f"{domain}:8001"]
 
     def _join_writing(self, address: FederatedAddress) -> Writing:
         catalog, coordinators, life = self.catalog, self.coordinators, self.gossiping.life
@@ -382,9 +382,9 @@ class Life:
         if not self.ended:
             self.home.gossip_state = state
 
-    def _save_book(self, told: Any) -> None:
+    def _save_peers(self, told: Any) -> None:
         if not self.ended:
-            self.home.book = {domain: list(places) for domain, places in told.items()}
+            self.home.saved_peers = {domain: list(places) for domain, places in told.items()}
 
     # ------------------------------------------------------------ what people do
 

@@ -55,7 +55,7 @@ class Mishaps:
         if len(self.running()) > 1:
             home = self.random.choice(self.running())
             home.end()
-            if self.random.random() < 0.3:  # gossip's state and the book are not synced
+            if self.random.random() < 0.3:  # gossip's state and the peer directory are not synced
                 home.gossip_state = b""
             self.log(f"{home.label} crashed{'' if home.gossip_state else ' and lost its gossip state'}")
 

@@ -56,7 +56,7 @@ class Street:
     def introduce(self) -> None:
         """Everybody knows where everybody is, as after a join."""
         for home in self.homes.values():
-            home.book = {
+            home.saved_peers = {
                 other.domain: [feed_pb2.Endpoint(type="lan", grpc=other.place, lane=other.place)]
                 for other in self.homes.values()
                 if other is not home

@@ -47,7 +47,7 @@ class Home(SnapshotTaker):
         self.story = story
         catalog.writer.choose_hosts = lambda feed, replicas, others: [one for one in others if one == domain_of("bob")]
         calls = Mock(call=self._hand_back, call_by_data=self._follow)
-        calls.book.domains = lambda: [one for one in map(domain_of, story.homes) if one != catalog.own_domain]
+        calls.peer_directory.domains = lambda: [one for one in map(domain_of, story.homes) if one != catalog.own_domain]
         self.entries = EntryTaker(catalog, calls, AsyncMock(), self.take)
         self.recovery = RollbackRecovery(catalog, self.entries, calls)
         self.sender = SupersededSender(catalog, calls)

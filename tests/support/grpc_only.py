@@ -10,11 +10,11 @@ from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.connection_pool import ConnectionPool
 
 
-def calls_by_grpc(channels: Any, book: Any, paths: Paths) -> PeerCalls:
+def calls_by_grpc(channels: Any, peer_directory: Any, paths: Paths) -> PeerCalls:
     """All of them go to `channels`."""
 
     class Closed(ConnectionPool):
         async def soon(self, *asked: object) -> None:
             raise Unreachable("the data port is closed")
 
-    return PeerCalls(lambda: channels, book, paths, Closed(None, paths.clock, paths))
+    return PeerCalls(lambda: channels, peer_directory, paths, Closed(None, paths.clock, paths))

@@ -29,7 +29,7 @@ def noise(name: str, size: int) -> bytes:
 
 
 def tell(home: Home, other: Home) -> None:
-    """Write into a home's book where another is, as its coordinator does when it has found it."""
+    """Write into a home's peer directory where another is, as its coordinator does when it has found it."""
     place = {"type": "lan", "grpc": f"{other.address}:{other.ports[0]}", "lane": f"{other.address}:{other.ports[1]}"}
     (home.path / "peers.json").write_text(json.dumps({f"{other.name}.media.collective": [place]}))
 

@@ -19,7 +19,7 @@ LAN, WAN, VPN = "192.168.1.10:8001", "bob.example.org:8001", "10.8.0.2:8001"
 
 
 class Lines:
-    """In place of channels and of the book: bob answers `at` one place, by gRPC."""
+    """In place of channels and of the peer directory: bob answers `at` one place, by gRPC."""
 
     def __init__(self, at: str) -> None:
         self.at = at

@@ -52,17 +52,17 @@ class Alice:
         self.finder = Discovery([("lan", self.mdns), ("direct", self.dns)], self.clock)
         self.saved: dict[str, list[Endpoint]] = {}
         self.catalog = federation.catalogs["alice"]
-        self.book = PeerDirectory(self.catalog.reader, {}, self._save)
+        self.peer_directory = PeerDirectory(self.catalog.reader, {}, self._save)
         self.events = Events()
-        calls = calls_by_grpc(self, self.book, Paths(ManualClock()))
+        calls = calls_by_grpc(self, self.peer_directory, Paths(ManualClock()))
         self.dial = GossipDial(calls, self.finder, self.events, ManualClock())
         self.at: set[str] = set()
         self.liars: set[str] = set()
         self.dialled: list[str] = []
         self.heard: list[bytes] = []  # what was said to somebody
 
-    def _save(self, book: Any) -> None:
-        self.saved = {domain: list(endpoints) for domain, endpoints in book.items()}
+    def _save(self, peer_directory: Any) -> None:
+        self.saved = {domain: list(endpoints) for domain, endpoints in peer_directory.items()}
 
     async def unary(
         self, peer: FederatedAddress, place: str, method: str, request: Message, reply: type[Message], seconds: float
@@ -110,9 +110,9 @@ def places(endpoints: Sequence[Endpoint]) -> list[tuple[str, str]]:
     return [(endpoint.type, endpoint.grpc) for endpoint in endpoints]
 
 
-async def test_the_book_then_the_own_network_then_dns(alice: Alice) -> None:
+async def test_the_peer_directory_then_the_own_network_then_dns(alice: Alice) -> None:
     """Each is asked only when those before it know no place that answers."""
-    alice.book.learn(BOB, [Endpoint(type="lan", grpc=TOLD)])
+    alice.peer_directory.learn(BOB, [Endpoint(type="lan", grpc=TOLD)])
     alice.mdns.places, alice.dns.places = [NEAR], [FAR]
     alice.at = {TOLD, NEAR, FAR}
     assert await alice.call() == [TOLD]
@@ -127,58 +127,58 @@ async def test_the_book_then_the_own_network_then_dns(alice: Alice) -> None:
     assert alice.dns.asked == [BOB]
 
 
-async def test_what_was_found_is_in_everybodys_book(alice: Alice) -> None:
+async def test_what_was_found_is_in_everybodys_peer_directory(alice: Alice) -> None:
     """Bytes and copies go there too, also after a restart; a place that answers no more is forgotten."""
     alice.mdns.places = [NEAR]
     alice.at = {NEAR}
     await alice.call()
-    assert places(alice.book.endpoints(BOB)) == [("lan", NEAR)]
-    assert alice.book.domains() == [BOB]
-    alice.book.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
+    assert places(alice.peer_directory.endpoints(BOB)) == [("lan", NEAR)]
+    assert alice.peer_directory.domains() == [BOB]
+    alice.peer_directory.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
     await alice.call()
-    assert places(alice.book.endpoints(BOB)) == [("lan", NEAR), ("direct", TOLD)], "what answers comes first"
+    assert places(alice.peer_directory.endpoints(BOB)) == [("lan", NEAR), ("direct", TOLD)], "what answers comes first"
     again = PeerDirectory(alice.catalog.reader, alice.saved, lambda saved: None)
     assert places(again.endpoints(BOB)) == [("lan", NEAR), ("direct", TOLD)]
     alice.at = {TOLD}
     assert await alice.call() == [NEAR, TOLD]
-    assert places(alice.book.endpoints(BOB)) == [("direct", TOLD)]
+    assert places(alice.peer_directory.endpoints(BOB)) == [("direct", TOLD)]
     assert places(alice.saved[BOB]) == [("direct", TOLD)]
 
 
 async def test_the_only_address_stays_when_it_fails_or_an_indirect_path_answers(alice: Alice) -> None:
     """It may have been alice's own address that changed."""
-    alice.book.met(BOB, Endpoint(type="lan", grpc=NEAR))
-    alice.book.missed(BOB, NEAR)
-    alice.book.met(BOB, Endpoint(type="waiting", grpc="waiting/calls"))
-    assert places(alice.book.endpoints(BOB)) == places(alice.saved[BOB]) == [("lan", NEAR)]
+    alice.peer_directory.met(BOB, Endpoint(type="lan", grpc=NEAR))
+    alice.peer_directory.missed(BOB, NEAR)
+    alice.peer_directory.met(BOB, Endpoint(type="waiting", grpc="waiting/calls"))
+    assert places(alice.peer_directory.endpoints(BOB)) == places(alice.saved[BOB]) == [("lan", NEAR)]
 
 
-async def test_a_book_that_cannot_be_saved_is_saved_later(alice: Alice) -> None:
+async def test_a_peer_directory_that_cannot_be_saved_is_saved_later(alice: Alice) -> None:
     """A full disk ends no coordinator: it learns addresses all day long."""
     is_full, saved = True, []
 
-    def save(book: Any) -> None:
+    def save(peer_directory: Any) -> None:
         if is_full:
             raise OSError(errno.ENOSPC, "the disk is full")
-        saved.append(places(book[BOB]))
+        saved.append(places(peer_directory[BOB]))
 
-    book = PeerDirectory(alice.catalog.reader, {}, save)
-    book.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
-    assert places(book.endpoints(BOB)) == [("direct", TOLD)]
+    peer_directory = PeerDirectory(alice.catalog.reader, {}, save)
+    peer_directory.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
+    assert places(peer_directory.endpoints(BOB)) == [("direct", TOLD)]
     is_full = False
-    book.keep()
-    book.keep()
+    peer_directory.keep()
+    peer_directory.keep()
     assert saved == [[("direct", TOLD)]]
 
 
 async def test_what_a_member_told_is_nothing_found(alice: Alice) -> None:
-    """A hint that it told itself later stands in the book once, as it told it."""
+    """A hint that it told itself later stands in the peer directory once, as it told it."""
     alice.mdns.places = [NEAR]
     alice.at = {NEAR}
     await alice.call()
-    alice.book.learn(BOB, [Endpoint(type="vpn", grpc=NEAR, lane="192.168.1.9:8002")])
+    alice.peer_directory.learn(BOB, [Endpoint(type="vpn", grpc=NEAR, lane="192.168.1.9:8002")])
     await alice.call()
-    assert places(alice.book.endpoints(BOB)) == [("vpn", NEAR)]
+    assert places(alice.peer_directory.endpoints(BOB)) == [("vpn", NEAR)]
     assert alice.dialled == [NEAR]
 
 
@@ -189,7 +189,7 @@ async def test_a_liar_hears_nothing_and_is_passed_by(alice: Alice) -> None:
     alice.liars, alice.at = set(liars), {NEAR}
     assert await alice.call() == [*liars, NEAR]
     assert len(alice.heard) == 1
-    assert [endpoint.grpc for endpoint in alice.book.endpoints(BOB)] == [NEAR]
+    assert [endpoint.grpc for endpoint in alice.peer_directory.endpoints(BOB)] == [NEAR]
 
 
 async def test_a_crowd_of_liars_is_cut(alice: Alice) -> None:
@@ -201,7 +201,7 @@ async def test_a_crowd_of_liars_is_cut(alice: Alice) -> None:
 
 async def test_the_reason_is_the_told_places(alice: Alice) -> None:
     """What people read is why the place that they named does not answer, whatever was tried besides."""
-    alice.book.learn(BOB, [Endpoint(type="lan", grpc=TOLD)])
+    alice.peer_directory.learn(BOB, [Endpoint(type="lan", grpc=TOLD)])
     alice.dns.places = [FAR]
     await alice.call_in_vain()
     assert TOLD in alice.reason

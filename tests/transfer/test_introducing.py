@@ -48,10 +48,10 @@ class Home:
     def __post_init__(self) -> None:
         catalog = self.federation.catalogs[self.name]
         self.events = catalog.observer = Events()
-        self.book = PeerDirectory(catalog.reader, {}, lambda saved: None)
+        self.peer_directory = PeerDirectory(catalog.reader, {}, lambda saved: None)
         self.handshakes = Handshakes(
             catalog,
-            self.book,
+            self.peer_directory,
             self,
             self._own,
             lambda domain: self.lives.get(domain, 0),  # type: ignore[arg-type]
@@ -83,7 +83,7 @@ def homes(tmp_path: Path) -> Iterator[tuple[Home, Home]]:
     federation.add("bob")
     alice, bob = Home(federation, "alice"), Home(federation, "bob")
     alice.others[f"bob.{FEDERATION}"] = bob
-    alice.book.learn(f"bob.{FEDERATION}", [feed_pb2.Endpoint(type="lan", grpc="10.0.0.9:8001")])
+    alice.peer_directory.learn(f"bob.{FEDERATION}", [feed_pb2.Endpoint(type="lan", grpc="10.0.0.9:8001")])
     yield alice, bob
     federation.close()
 
@@ -100,8 +100,8 @@ async def test_both_learn_of_each_other_once_in_a_life(homes: tuple[Home, Home])
     for _ in range(3):
         await alice.handshakes.tick()
     assert bob.asked == 1
-    assert PLACE in alice.book.endpoints(BOB)
-    assert bob.book.endpoints(f"alice.{FEDERATION}") == [PLACE]
+    assert PLACE in alice.peer_directory.endpoints(BOB)
+    assert bob.peer_directory.endpoints(f"alice.{FEDERATION}") == [PLACE]
     feed = alice.handshakes.catalog.writer.own_member_feed()
     assert bob.handshakes.catalog.writer.member_responses.heads[f"alice.{FEDERATION}", feed] > 0
     assert alice.handshakes.catalog.writer.member_responses.heads[BOB, feed] > 0
@@ -184,4 +184,4 @@ async def test_the_certificate_says_who_calls(homes: tuple[Home, Home]) -> None:
     said.federation_domain, said.version, said.oldest_version = FEDERATION, 9, 9
     with pytest.raises(Refused, match="control versions 9-9"):
         await bob.handshakes.answer(Caller(identity("alice")), said)
-    assert bob.book.endpoints(f"alice.{FEDERATION}") == []
+    assert bob.peer_directory.endpoints(f"alice.{FEDERATION}") == []

@@ -56,12 +56,12 @@ class Owner:
                 seen_address="192.168.1.20:4711",
             ),
         )
-        dial, book = cast(Any, self.dial), SimpleNamespace(endpoints=self.endpoints)
+        dial, peer_directory = cast(Any, self.dial), SimpleNamespace(endpoints=self.endpoints)
         self.clock = ManualClock()
         paths = Paths(self.clock, is_current=lambda domain: is_current)
         self.pool = ConnectionPool(dial, self.clock, paths)
         channels = SimpleNamespace(unary=self.call_by_grpc, first_place=self.first_place)
-        self.calls = PeerCalls(lambda: channels, cast(Any, book), paths, self.pool)
+        self.calls = PeerCalls(lambda: channels, cast(Any, peer_directory), paths, self.pool)
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         assert (member, request.store_id) == (BOB, b"store")
@@ -118,7 +118,7 @@ async def test_calls_go_over_one_data_connection() -> None:
     owner = Owner()
     assert [await owner.submit(), await owner.submit()] == ["lane", "lane"]
     assert owner.dialled == ["192.168.1.10:8002"], "one, and none that a third home would forward"
-    assert owner.looks == 1, "thousands of messages an hour cost no look at the book"
+    assert owner.looks == 1, "thousands of messages an hour cost no look at the peer directory"
     await owner.pool.close()
 
 
@@ -137,7 +137,7 @@ async def test_a_line_is_found_behind_many_addresses(monkeypatch: pytest.MonkeyP
     """alice's machine has eight in her own network, which lead nowhere from here."""
     own = [feed_pb2.Endpoint(type="lan", grpc=f"10.0.{n}.1:8001", lane=f"10.0.{n}.1:8002") for n in range(8)]
     owner = Owner()
-    monkeypatch.setattr(owner.calls.book, "endpoints", lambda domain: [*own, PLACES[1]])
+    monkeypatch.setattr(owner.calls.peer_directory, "endpoints", lambda domain: [*own, PLACES[1]])
     owner.opens_at = "forwarded/data"
     assert await owner.submit() == "lane"
     await owner.pool.close()

@@ -15,8 +15,10 @@ from collective.wire import control_pb2, feed_pb2
 async def test_a_home_that_was_found_is_dialled_where_it_answered() -> None:
     """mDNS and DNS name no data port."""
     found = feed_pb2.Endpoint(type="lan", grpc="bob.invalid:8001")
-    book: Any = SimpleNamespace(endpoints=lambda domain: [found], traversal=None)
+    peer_directory: Any = SimpleNamespace(endpoints=lambda domain: [found], traversal=None)
     caller: Any = SimpleNamespace(peer=SimpleNamespace(member_domain="bob.media.collective"))
     dial = AsyncMock()
-    await ReachService(dial, book, AsyncMock(), tuple, ManualClock()).reach(caller, control_pb2.ReachRequest())
+    await ReachService(dial, peer_directory, AsyncMock(), tuple, ManualClock()).reach(
+        caller, control_pb2.ReachRequest()
+    )
     assert [call.args[1] for call in dial.await_args_list] == [found.grpc]

@@ -150,7 +150,7 @@ async def test_an_old_copy_without_friends_does_not_go_on_by_itself(tmp_path: Pa
     (federation.folder("alice") / "heads" / "recovered").touch()
     alice = federation.restart("alice")
 
-    coordinators = SimpleNamespace(book=SimpleNamespace(domains=list))
+    coordinators = SimpleNamespace(peer_directory=SimpleNamespace(domains=list))
     recovery = RollbackRecovery(alice, None, coordinators)  # type: ignore[arg-type]
     for seconds in (100.0, 100_000.0):
         await recovery.tick(seconds)

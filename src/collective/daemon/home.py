@@ -340,9 +340,9 @@ class Home(HomeFolder):
             ) from error
 
     def peers_saved_since(self) -> Callable[[], dict[str, list[feed_pb2.Endpoint]] | None]:
-        """To be asked often: what the book says when it was replaced since it was asked last, else None.
+        """To be asked often: what the peer directory says when it was replaced since it was asked last, else None.
 
-        Raises nothing: what was known serves until the book can be read, or is written anew.
+        Raises nothing: what was known serves until the peer directory can be read, or is written anew.
         """
         seen = self._peers_stamp()
 
@@ -352,13 +352,13 @@ class Home(HomeFolder):
             if stamp in (seen, None):
                 return None
             try:
-                book = self.saved_peers()
+                saved = self.saved_peers()
             except OSError:
                 return None
             except Misconfigured:
-                book = None
+                saved = None
             seen = stamp
-            return book
+            return saved
 
         return look
 
@@ -370,7 +370,7 @@ class Home(HomeFolder):
             return None
         return found.st_ino, found.st_mtime_ns
 
-    def save_peers(self, book: Mapping[str, Iterable[feed_pb2.Endpoint]]) -> None:
+    def save_peers(self, saved: Mapping[str, Iterable[feed_pb2.Endpoint]]) -> None:
         """Durable: the address at which this home joined may be the only one that it knows."""
-        document = {domain: [MessageToDict(endpoint) for endpoint in ends] for domain, ends in book.items()}
+        document = {domain: [MessageToDict(endpoint) for endpoint in ends] for domain, ends in saved.items()}
         replace_file(self.path / "peers.json", json.dumps(document, indent=2).encode() + b"\n")

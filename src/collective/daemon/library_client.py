@@ -46,7 +46,7 @@ class ReadSide:
     """Names and bytes for one process. `fetcher` is shared by everything that reads."""
 
     reader: Reader
-    book: PeerDirectory
+    peer_directory: PeerDirectory
     trust: TrustStore
     paths: Paths
     coordinators: PeerCalls
@@ -87,7 +87,7 @@ async def dial_own_coordinator(side: ReadSide, handlers: Mapping[int, DataHandle
     """A data connection to this home's coordinator, at whichever of its endpoints answers. Raises: Unreachable,
     Refused."""
     domain = side.credentials.identity.member_domain
-    places = [endpoint.lane for endpoint in side.book.endpoints(domain) if endpoint.lane]
+    places = [endpoint.lane for endpoint in side.peer_directory.endpoints(domain) if endpoint.lane]
     if not places:
         raise Unreachable("this home's coordinator was never started")
     return await dial_first(partial(side.dial, handlers=handlers), FederatedAddress("coord", domain), places)
@@ -99,7 +99,7 @@ async def stay_connected(side: ReadSide) -> None:
     async def greet(domain: str) -> None:
         absences = side.fetcher.absences
         with contextlib.suppress(CollectiveError):
-            addresses = [endpoint.lane for endpoint in side.book.endpoints(domain) if endpoint.lane]
+            addresses = [endpoint.lane for endpoint in side.peer_directory.endpoints(domain) if endpoint.lane]
             with contextlib.suppress(CollectiveError):  # its data port may be closed
                 await side.fetcher.connections.get(
                     control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses), 0
@@ -117,7 +117,7 @@ async def stay_connected(side: ReadSide) -> None:
                 await side.provider.ping(domain)
 
     while True:
-        members = side.book.domains()
+        members = side.peer_directory.domains()
         await asyncio.gather(*map(greet, members[:MOST_KEPT_CONNECTIONS]))
         await asyncio.sleep(KEEP_CONNECTED_SECONDS)
 
@@ -136,12 +136,12 @@ async def open_read_side(
     trust.limit_to(home.trusted_domains())
     paths = Paths(clock, rules=home.path_rules())
     saved_since, saved = home.peers_saved_since(), home.saved_peers()
-    book = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)
-    paths.known, paths.is_current = book.kinds, book.is_current
+    peer_directory = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)
+    paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
     dial = Dialer(credentials, trust, paths, clock, DIAL_TIMEOUT_SECONDS)
     connections = ConnectionPool(dial, clock, paths)
-    coordinators = open_peer_calls(dial, book, connections)
+    coordinators = open_peer_calls(dial, peer_directory, connections)
     provider = RpcTicketProvider(coordinators, own_domain, with_beginnings=with_beginnings)
     fetcher = Fetcher(
         reader=reader,
@@ -152,7 +152,7 @@ async def open_read_side(
         observer=observer,
         disks=disk_reader(home),
     )
-    side = ReadSide(reader, book, trust, paths, coordinators, credentials, fetcher, provider, dial)
+    side = ReadSide(reader, peer_directory, trust, paths, coordinators, credentials, fetcher, provider, dial)
     side.refresh_trust()
     try:
         yield side
@@ -167,7 +167,7 @@ async def open_read_side(
 async def ping_member(home: Home, domain: str, clock: Clock) -> str:
     """Reach another member's coordinator once; its address. Raises: Unreachable, Refused."""
     async with open_read_side(home, clock) as side:
-        if not side.book.endpoints(domain):
+        if not side.peer_directory.endpoints(domain):
             raise Unreachable(f"the address of {domain} is not known", "is it a member? see `federation members`")
         request = control_pb2.PingRequest(payload=b"ping")
         reply = await side.coordinators.call(domain, PING, request, PING_SECONDS)

@@ -1,4 +1,4 @@
-"""Which problems the owner is notified of, and when: logic without I/O, with one `AlertBook` for each way of sending.
+"""Which problems the owner is notified of, and when: logic without I/O, with one `AlertState` for each way of sending.
 
 seen for 10 minutes        -->  sent, in one message with everything else that is due
 gone again before that     -->  that time is subtracted: a nightly reconnect causes no alert, a crash loop does
@@ -54,7 +54,7 @@ class Due:
 
 
 @dataclass
-class AlertBook:
+class AlertState:
     """`problems` by kind and subject."""
 
     problems: dict[tuple[str, str], Problem] = field(default_factory=dict)
@@ -108,13 +108,13 @@ class AlertBook:
     @classmethod
     def read(cls, rows: Iterable[Mapping[str, Any]]) -> Self:
         """Raises: ValueError, TypeError, AttributeError, KeyError (not what `to_document` gave)."""
-        book = cls()
+        state = cls()
         for row in rows:
             finding = Finding.read(row["finding"])
-            book.problems[_name_of(finding)] = Problem(
+            state.problems[_name_of(finding)] = Problem(
                 finding, float(row["lasted_seconds"]), float(row["gone_seconds"]), bool(row["told"])
             )
-        return book
+        return state
 
 
 def _name_of(finding: Finding) -> tuple[str, str]:

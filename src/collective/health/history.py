@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
 
-from collective.health.alerts import AlertBook
+from collective.health.alerts import AlertState
 
 FORMAT = 1  # docs/protocol/database.md
 DAYS = 30
@@ -29,7 +29,7 @@ class HealthHistory:
     seen: dict[str, dict[int, list[float]]] = field(default_factory=dict)
     silent_seconds: dict[str, float] = field(default_factory=dict)
     missed_seconds: dict[str, float] = field(default_factory=dict)  # the same while another member answered
-    alerts: dict[str, AlertBook] = field(default_factory=dict)  # by the way that messages take
+    alerts: dict[str, AlertState] = field(default_factory=dict)  # by the way that messages take
     missed_by_day: dict[str, dict[int, float]] = field(default_factory=dict)  # the most of it, by day since 1970
     key_backups: dict[str, int] = field(default_factory=dict)  # see `homes_with_backup`
     attendance: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: seconds looked at, away
@@ -98,7 +98,7 @@ class HealthHistory:
 
     def to_document(self) -> dict[str, Any]:
         """As JSON takes it."""
-        alerts = {name: book.to_document() for name, book in self.alerts.items()}
+        alerts = {name: state.to_document() for name, state in self.alerts.items()}
         return {"format": FORMAT, **vars(self), "alerts": alerts}
 
     @classmethod
@@ -114,7 +114,7 @@ class HealthHistory:
             {str(domain): float(seconds) for domain, seconds in document.get(key, {}).items()}
             for key in ("silent_seconds", "missed_seconds")
         )
-        alerts = {str(name): AlertBook.read(rows) for name, rows in document.get("alerts", {}).items()}
+        alerts = {str(name): AlertState.read(rows) for name, rows in document.get("alerts", {}).items()}
         by_day = {
             str(domain): {int(day): float(most) for day, most in days.items()}
             for domain, days in document.get("missed_by_day", {}).items()

@@ -73,13 +73,13 @@ class StoreRules:
         if self._used is None:
             yield
             return
-        store, reader, book = self._view.store, self._writer.reader, self._writer.files_by_member
-        inodes, used = self._view.tables.changed_inodes(), Counter(book.of(reader, store))
+        store, reader, usage = self._view.store, self._writer.reader, self._writer.files_by_member
+        inodes, used = self._view.tables.changed_inodes(), Counter(usage.of(reader, store))
         used.subtract(count_used(reader, store, inodes))
         yield
         note_overwritten(self._writer.database, store.feed_id, self._overwritten)
         used.update(count_used(reader, store, inodes))
-        book.note(reader, store, used)
+        usage.note(reader, store, used)
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
         """(whose bytes they are, by how many they grow): who makes a file larger needs room for that himself."""

@@ -25,7 +25,7 @@ from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.feeds.contacts import begin_contacts
 from collective.catalog.feeds.upgrades import finish_upgrade
-from collective.catalog.queries.space_used import EarlierBook, UsageBook
+from collective.catalog.queries.space_used import FileUsage, HistoryUsage
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
@@ -82,8 +82,8 @@ class FeedWriter:
         self.choose_hosts = choose_hosts
         self.heads_kept = heads
         self.member_responses = rollback_check.Responses()
-        self.files_by_member = UsageBook()
-        self.earlier_by_member = EarlierBook()
+        self.files_by_member = FileUsage()
+        self.earlier_by_member = HistoryUsage()
         self._announced: dict[bytes, int] = {}
         self._unannounced: dict[bytes, feed_pb2.Position] = {}  # heads that the change under way made
         self._unkept: dict[bytes, feed_pb2.Position] = {}  # … and committed ones that are not synced beside it yet

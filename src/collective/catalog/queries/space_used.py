@@ -38,7 +38,7 @@ class QuotaLeft(NamedTuple):
         return more_bytes > max(0, self.left_bytes) or (more_bytes == 0 and self.is_spent)
 
 
-class UsageBook:
+class FileUsage:
     """Plain bytes of existing files and their extended attributes, by their creators; what another member made a file
     larger by, as that member's. Counted again when `_counted_state` changed without a note."""
 
@@ -65,7 +65,7 @@ def _counted_state(reader: Reader, store: DataStore) -> object:
 
 
 def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = None) -> Counter[str]:
-    """What `UsageBook` keeps, of all inodes or of these."""
+    """What `FileUsage` keeps, of all inodes or of these."""
     which = "" if inodes is None else " AND i.number IN (SELECT value FROM json_each(?))"
     values = (store.store_number,) if inodes is None else (store.store_number, json.dumps(list(inodes)))
     files = f"FROM inodes i WHERE i.store = ?{which} AND (i.mode & {stat.S_IFMT(0xFFFF)}) = {stat.S_IFREG}"
@@ -111,7 +111,7 @@ def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: obje
     return found
 
 
-class EarlierBook:
+class HistoryUsage:
     """Bytes of earlier contents, by who wrote them. Counted now and then, and before a change is refused for them."""
 
     def __init__(self) -> None:
@@ -179,9 +179,9 @@ def _left(quota: int, used: int, earlier: int, whose: str, path: str, option: st
     return QuotaLeft(left, quota, message, for_all <= 0)
 
 
-def earlier_bytes(reader: Reader, store: DataStore, book: EarlierBook) -> int:
+def earlier_bytes(reader: Reader, store: DataStore, usage: HistoryUsage) -> int:
     """Bytes of all earlier contents that are kept; where names cannot be read, of all that is not released."""
     if store.readable:
-        return sum(book.of(reader, store).values())
+        return sum(usage.of(reader, store).values())
     query = "SELECT total(size_bytes) FROM versions WHERE feed_id = ? AND NOT released"
     return int(reader.database.value(query, store.feed_id))

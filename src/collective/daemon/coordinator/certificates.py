@@ -65,19 +65,21 @@ class Certificates:
             self.credentials.reload(self.directory)
         self.trust.set_root(self.credentials.root)
 
-    async def run(self, states: Callable[[], Mapping[str, PeerState]], book: PeerDirectory) -> None:
+    async def run(self, states: Callable[[], Mapping[str, PeerState]], peer_directory: PeerDirectory) -> None:
         """Renew once a minute, and ask members that are away for their time and root. Ends by cancellation."""
         away: set[str] = set()
         for rounds in count():
             with guarded(self.observer, "certificates"):
                 known, before = states(), away
-                away = {domain for domain in book.members() if domain not in known or not known[domain].connected}
+                away = {
+                    domain for domain in peer_directory.members() if domain not in known or not known[domain].connected
+                }
                 for domain in self.ahead_seconds.keys() - away:
                     del self.ahead_seconds[domain]
                 asks_all = not self.credentials.count(self.clock.wall()) or rounds % ASK_ROUNDS == 1
                 if rounds or asks_all:
                     asked = away if asks_all else away - before
-                    await asyncio.gather(*(self._ask(domain, book.endpoints(domain)) for domain in asked))
+                    await asyncio.gather(*(self._ask(domain, peer_directory.endpoints(domain)) for domain in asked))
                 self._seen = self.catalog.reader.root_state()
                 await self.catalog.write(self.renew)
             seconds = LOOK_SECONDS if rounds else FIRST_LOOK_SECONDS

@@ -80,7 +80,7 @@ class HomeContext:
     copy_rate: RateSchedule  # of all copies that leave this home
     trust: TrustStore
     paths: Paths
-    book: PeerDirectory
+    peer_directory: PeerDirectory
     coordinators: PeerCalls  # its connections also lead to own nodes
     dial: Dialer
     nodes: NodeDirectory
@@ -196,8 +196,8 @@ def open_context(
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
     heads.attach(nodes, f"{CARRIED_NODE}@{own_domain}" if node_disk else "")
-    book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
-    paths.known, paths.is_current = book.kinds, book.is_current
+    peer_directory = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
+    paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
     history = home.health_history()
     context = HomeContext(
@@ -213,13 +213,13 @@ def open_context(
         copy_rate=parse_schedule(settings.bwlimit or config.network.bwlimit),
         trust=trust,
         paths=paths,
-        book=book,
-        coordinators=open_peer_calls(dial, book, ConnectionPool(dial, clock, paths)),
+        peer_directory=peer_directory,
+        coordinators=open_peer_calls(dial, peer_directory, ConnectionPool(dial, clock, paths)),
         dial=dial,
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),
         writer=writer,
-        choose_members=MemberChooser(catalog, nodes, own_domain, book.present, history.often_away),
+        choose_members=MemberChooser(catalog, nodes, own_domain, peer_directory.present, history.often_away),
         history=history,
         endpoints=own_endpoints(config, catalog.reader, settings.listen, settings.lane),
         node_disk=node_disk,

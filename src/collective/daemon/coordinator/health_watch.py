@@ -15,7 +15,7 @@ from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.background import guarded
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
-from collective.health.alerts import AlertBook
+from collective.health.alerts import AlertState
 from collective.health.history import HealthHistory
 
 if TYPE_CHECKING:
@@ -39,21 +39,21 @@ def configured_senders(config: AlertsSection) -> list[AlertSender]:
 
 @dataclass
 class AlertService:
-    """Remembers for each sender what was sent: `books`, by its name. The caller stores them."""
+    """Remembers for each sender what was sent: `states`, by its name. The caller stores them."""
 
     home: str
     senders: Sequence[AlertSender]
-    books: dict[str, AlertBook]
+    states: dict[str, AlertState]
     after_seconds: float
     observer: Observer
     _problems: dict[str, Finding] = field(default_factory=dict)  # by sender: what went wrong with its last message
 
     def __post_init__(self) -> None:
         names = {sender.name for sender in self.senders}
-        for gone in self.books.keys() - names:
-            book = self.books.pop(gone)
+        for gone in self.states.keys() - names:
+            state = self.states.pop(gone)
             if (name := "/".join(gone.split("/")[:3])) in names:  # earlier releases stored the path of a URL too
-                self.books.setdefault(name, book)
+                self.states.setdefault(name, state)
 
     async def look(self, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
         """Take the findings of now, so long after the last look, and send what is due. Whether a message was
@@ -61,21 +61,21 @@ class AlertService:
         return any([await self._send_alerts(sender, findings, elapsed_seconds) for sender in self.senders])
 
     async def _send_alerts(self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
-        book = self.books.setdefault(sender.name, AlertBook())
+        state = self.states.setdefault(sender.name, AlertState())
         # that this very way is closed can be reported by the others alone
-        due = book.look([one for one in findings if one.subject != sender.name], elapsed_seconds, self.after_seconds)
+        due = state.look([one for one in findings if one.subject != sender.name], elapsed_seconds, self.after_seconds)
         if not due:
             return False
         try:
             missed = await asyncio.to_thread(sender.send, write_alert(self.home, due))
         except CollectiveError as error:
-            book.failed()
+            state.failed()
             what = f"alerts do not arrive ({sender.name}): {error.message}"
             mend = "collective alerts test tries it; they are sent again"
             self._problems[sender.name] = Finding("warning", what, mend, "alerts-failed", sender.name)
             self.observer.error("alerts.failed", to=sender.name, reason=error.message)
             return False
-        book.accepted(due)
+        state.accepted(due)
         self._problems.pop(sender.name, None)
         if missed:
             what = f"alerts do not reach everybody ({sender.name}): {missed}"

@@ -21,8 +21,8 @@ from collective.transfer.peers.reverse_client import ReverseClient
 from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.transfer.peers.seen_address import SeenAddresses
 
-BOOK_SECONDS = 60.0  # until the peer directory is saved again after a failure, when nothing changes
-BOOK_REST_SECONDS = 1.0  # between two looks at it: the catalogue may change dozens of times a second
+SAVE_SECONDS = 60.0  # until the peer directory is saved again after a failure, when nothing changes
+SAVE_REST_SECONDS = 1.0  # between two looks at it: the catalogue may change dozens of times a second
 
 
 class InboundPaths:
@@ -49,19 +49,19 @@ class InboundPaths:
         client = ReverseClient(context.dial, self._data_ports, own_ports, server.adopt, clock, context.observer)
         probes = PathProbes(context.dial, context.paths, self.places, clock)
         context.paths.on_lost += [seen.lost, lambda domain: client.check()]
-        context.book.traversal = NatTraversal(context.paths.connector, self.waiting, client, clock)
+        context.peer_directory.traversal = NatTraversal(context.paths.connector, self.waiting, client, clock)
         try:
             async with asyncio.TaskGroup() as group:
                 for work in (self.router.run(), seen.run(), client.run(), probes.run()):
                     group.create_task(work)
-                await notifier.rounds(self._keep_book, idle_seconds=BOOK_SECONDS, rest_seconds=BOOK_REST_SECONDS)
+                await notifier.rounds(self._save_peers, idle_seconds=SAVE_SECONDS, rest_seconds=SAVE_REST_SECONDS)
         finally:
-            context.book.traversal = None
+            context.peer_directory.traversal = None
             await self.waiting.close()
 
-    async def _keep_book(self) -> None:
+    async def _save_peers(self) -> None:
         """Save the peer directory, so that other processes of this home also find members that have just joined."""
-        self.context.book.keep()
+        self.context.peer_directory.keep()
         self.context.paths.connector.close_proxies(self.context.catalog.reader.removed_members())
 
     def _data_ports(self) -> dict[str, list[str]]:
@@ -84,7 +84,9 @@ class InboundPaths:
         """This machine's addresses may have changed. While it has none at all, others keep the last ones."""
         context = self.context
         context.paths.network_changed()
-        context.book.this_machine = machine_endpoints(context.config, context.settings.listen, context.settings.lane)
+        context.peer_directory.this_machine = machine_endpoints(
+            context.config, context.settings.listen, context.settings.lane
+        )
         found = own_endpoints(context.config, context.catalog.reader, context.settings.listen, context.settings.lane)
         if found and found != self._own:
             self._own = found

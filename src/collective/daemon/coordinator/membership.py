@@ -58,7 +58,7 @@ class Membership:
             observer=AuditedObserver(audit, context.observer),
             after_change=context.after_change,
         )
-        admission = OfflineJoinService(catalog, home, context.book.learn)
+        admission = OfflineJoinService(catalog, home, context.peer_directory.learn)
         enrolment = EnrolmentService(catalog, replace(home, endpoints=self._endpoints_for_machines))
         recovery = RecoveryService(catalog, home, self._answers)
         invites = InviteCommands(catalog, replace(home, endpoints=self._endpoints_for_guests))
@@ -105,11 +105,11 @@ class Membership:
 
     def _endpoints_for_guests(self) -> list[feed_pb2.Endpoint]:
         """With other members' public addresses, where this home has none: any member answers an invite."""
-        own, book = self._context.endpoints, self._context.book
+        own, peer_directory = self._context.endpoints, self._context.peer_directory
         if any(end.type == "direct" for end in own):
             return own
-        members = sorted(book.members(), key=lambda member: member not in book.present)
-        public = [end for member in members for end in book.endpoints(member) if end.type == "direct"]
+        members = sorted(peer_directory.members(), key=lambda member: member not in peer_directory.present)
+        public = [end for member in members for end in peer_directory.endpoints(member) if end.type == "direct"]
         return [*own, *public[:OTHERS_ENDPOINTS]]
 
     async def _forward(self, domain: str, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:
@@ -131,7 +131,7 @@ class Membership:
 
     async def _collect_root_feed(self) -> list[str]:
         """Fetch what the other members have of the root feed; returns those that did not send all."""
-        domains = self._context.book.members()
+        domains = self._context.peer_directory.members()
         complete = await asyncio.gather(*map(self._has_sent_root_feed, domains))
         return [domain for domain, sent_all in zip(domains, complete, strict=True) if not sent_all]
 

@@ -123,7 +123,7 @@ async def _serve(
             ready(f"ready: {context.own.address} on {place}")
 
         begin(
-            context.certificates.run(parts.gossip.states, context.book),
+            context.certificates.run(parts.gossip.states, context.peer_directory),
             parts.http.run(settings.http, context.config.coordinator.http_names, sources),
             _watch_home(context.home, context.catalog),
             keep_recovering_journals(context.home.path, leases, context.clock, context.observer),

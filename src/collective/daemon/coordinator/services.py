@@ -206,7 +206,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> Writing:
             context.nodes,
             context.tickets,
             context.store_secret,
-            context.book.away,
+            context.peer_directory.away,
             lacks_aes(),
             context.copy_waiters,
         ),

@@ -55,9 +55,11 @@ class Storage:
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
-        present = context.book.present
+        present = context.peer_directory.present
         elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
-        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present, context.book.away)
+        self.chunk_repair = ChunkRepair(
+            catalog, nodes, tickets, elsewhere, context.guard, present, context.peer_directory.away
+        )
         nodes.on_restart = self.chunk_repair.compare_soon
         self.copies = ReplicaSender(
             catalog,
@@ -104,7 +106,9 @@ class Storage:
             context.catalog, self.deletion, context.own.federation_domain, self.withdrawal.unconfirmed
         )
         return {
-            "ShowChunks": ChunkPlaces(context.catalog, context.nodes, self._fetch_pages, context.book.present).show,
+            "ShowChunks": ChunkPlaces(
+                context.catalog, context.nodes, self._fetch_pages, context.peer_directory.present
+            ).show,
             "ReadSegments": self.relay.read_segments,
             "ListRemoved": trash.list_removed,
             "EmptyTrash": trash.empty,

@@ -78,7 +78,9 @@ class CoordinatorServices:
         self.local_discovery = LocalDiscovery(own_domain, context.root.fingerprint(SHA256()).hex(), observer)
         self.gossip = build_gossip(context, self.taker, self.local_discovery)
         self.inbound = InboundPaths(context, self.gossip.connected)
-        self.handshakes = Handshakes(catalog, context.book, coordinators, context.introduction, self.gossip.life)
+        self.handshakes = Handshakes(
+            catalog, context.peer_directory, coordinators, context.introduction, self.gossip.life
+        )
         self.rollback_recovery = RollbackRecovery(catalog, self.taker, coordinators)
         self.superseded_sender = SupersededSender(catalog, coordinators)
         self.writing = build_writing(context, self.gossip.life)
@@ -119,7 +121,7 @@ class CoordinatorServices:
         grants = GrantService(catalog, context.coordinators, address)
         reach = ReachService(
             context.dial,
-            context.book,
+            context.peer_directory,
             context.coordinators,
             inbound.places,
             context.clock,
@@ -203,7 +205,7 @@ class CoordinatorServices:
             lambda: context.history.gone(after_seconds) | failed_members(context.catalog.writer),
             lambda: context.history.gone_lately(after_seconds),
             storage.overflow.leaving,
-            context.book.away,
+            context.peer_directory.away,
             storage.copies.refusing,
         )
         return Maintenance(context, storage.relay.policy, placement)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.space_used import EarlierBook, QuotaLeft, UsageBook, earlier_may_matter, quota_left
+from collective.catalog.queries.space_used import FileUsage, HistoryUsage, QuotaLeft, earlier_may_matter, quota_left
 from collective.catalog.state.kept_files import (
     KeptFiles,
     has_housekeeping_name,
@@ -49,8 +49,8 @@ class StoreRules:
         self._clock = clock
         self._kept: dict[bytes, tuple[float, DataStore, KeptFiles]] = {}
         self._quotas: dict[bytes, _Quota] = {}
-        self._usage = UsageBook()
-        self._earlier = EarlierBook()
+        self._usage = FileUsage()
+        self._earlier = HistoryUsage()
 
     # ------------------------------------------------------------ append-only
 

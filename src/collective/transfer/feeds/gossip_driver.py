@@ -245,7 +245,7 @@ class GossipDriver:
     def _member_list(self) -> set[str]:
         """The members, and homes known from earlier: a home that lost its database knows no others."""
         parts = self._parts
-        earlier = parts.coordinators.book.domains()
+        earlier = parts.coordinators.peer_directory.domains()
         known = {*parts.keys.view.member_list, *parts.bootstrap, *earlier} - parts.keys.view.removed
         return known if parts.only is None else known & (parts.only | self._engine.membership.peers.keys())
 
@@ -300,7 +300,7 @@ class GossipDriver:
                 case Pull(peer, feeds):
                     self._spawn(partial(self._pull, peer, feeds), f"pull from {peer}")
                 case Learned(domain, endpoints):
-                    self._parts.coordinators.book.learn(domain, endpoints)
+                    self._parts.coordinators.peer_directory.learn(domain, endpoints)
                 case StateChanged(domain, old, new):
                     self._dial.heard(domain, answers=new in REACHABLE)
                     log = self._observer.warning if new is State.DEAD else self._observer.info

@@ -38,24 +38,24 @@ class GossipDial:
         return used.grpc if used is not None else ""
 
     def heard(self, peer: str, *, answers: bool) -> None:
-        """Its state is another one: worth a search, when it is nowhere in the book."""
+        """Its state is another one: worth a search, when it is nowhere in the peer directory."""
         self._coordinators.heard(peer, answers=answers)
         self._finder.heard(peer)
 
     async def call(self, peer: str, raw: bytes) -> control_pb2.GossipReply:
-        """Hand a message over. Raises: what came of the places in the book."""
+        """Hand a message over. Raises: what came of the places in the peer directory."""
         message, began = SignedGossip.FromString(raw), self._clock.monotonic()
         try:
             reply = await self._coordinators.call(peer, GOSSIP, message, CALL_SECONDS)
         except CollectiveError as error:
             if (used := self._used.pop(peer, None)) is not None:
-                self._coordinators.book.missed(peer, used.grpc)
+                self._coordinators.peer_directory.missed(peer, used.grpc)
             if (found := await self._call_found(peer, message)) is None:
                 raise error.bare() from None
             return found
         place, used = self._coordinators.reached_at(peer), self._used.get(peer)
         if used is None or place not in (used.grpc, used.lane):
-            known = self._coordinators.book.endpoints(peer)
+            known = self._coordinators.peer_directory.endpoints(peer)
             used = next((end for end in known if place in (end.grpc, end.lane)), None)
             if used is None:
                 return reply  # it is elsewhere by now, or the connection has just ended
@@ -79,7 +79,7 @@ class GossipDial:
 
     def _answered(self, peer: str, endpoint: Endpoint) -> None:
         self._used[peer] = endpoint
-        self._coordinators.book.met(peer, endpoint)
+        self._coordinators.peer_directory.met(peer, endpoint)
         self._finder.heard(peer)
 
 

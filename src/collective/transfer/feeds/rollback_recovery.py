@@ -55,7 +55,7 @@ class RollbackRecovery:
         feeds = self.catalog.writer
         # the excused when no other member is left to ask
         awaited = rollback_check.awaited(feeds) or rollback_check.not_responded(feeds)
-        asked = awaited if admitted and awaited else self.coordinators.book.domains()
+        asked = awaited if admitted and awaited else self.coordinators.peer_directory.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
         await asyncio.gather(*(self._ask(domain, now) for domain in due))
         self._unconfirmed, self._confirm_until = set(feeds.member_responses.answered), math.inf
@@ -130,7 +130,7 @@ class SupersededSender:
                 self.catalog.observer.warning("waking.hand_back_failed", owner=superseded.owner, reason=error.message)
 
     async def _send(self, superseded: SupersededEntries) -> None:
-        if not self.coordinators.book.endpoints(superseded.owner):
+        if not self.coordinators.peer_directory.endpoints(superseded.owner):
             return
         await self.coordinators.call(
             superseded.owner,

@@ -51,7 +51,7 @@ class PeerCalls:
     """Every call to another member's coordinator."""
 
     open_channels: Callable[[], Channels]
-    book: PeerDirectory
+    peer_directory: PeerDirectory
     paths: Paths
     connections: ConnectionPool
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
@@ -152,7 +152,7 @@ class PeerCalls:
 
     def heard(self, domain: str, *, answers: bool) -> None:
         """Gossip sees that a member answers, or that it does not any more."""
-        self.book.heard(domain, answers=answers)
+        self.peer_directory.heard(domain, answers=answers)
         if answers:
             self.connections.forgive(str(FederatedAddress("coord", domain)))
 
@@ -169,7 +169,7 @@ class PeerCalls:
         if connection is None and self.paths.is_current(domain):
             connection = await self._opened_within(domain, turn, timeout_seconds - soon_seconds)
             if connection is None:
-                helped = {end.grpc for end in self.book.endpoints(domain) if is_indirect(end)}
+                helped = {end.grpc for end in self.peer_directory.endpoints(domain) if is_indirect(end)}
                 direct = [place for place in self._grpc_places(domain) if place not in helped]
                 raise no_answer(FederatedAddress("coord", domain), direct)
         return connection
@@ -189,7 +189,7 @@ class PeerCalls:
         not answer, at the one for gRPC. That takes them too, unless the member's release is an earlier one."""
         address = FederatedAddress("coord", domain)
         used, found = self.paths.to(address).in_use, {}
-        for end in self.book.endpoints(domain):
+        for end in self.peer_directory.endpoints(domain):
             rests = self.connections.rests(str(address), end.lane) is not None
             found[end.grpc if not end.lane or used == end.grpc or (rests and not is_indirect(end)) else end.lane] = end
         return found
@@ -225,11 +225,11 @@ class PeerCalls:
         if is_coordinator:
             if used := self.paths.to_address(node.address).in_use:
                 addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
-            addresses += [end.lane for end in self.book.endpoints(domain) if is_indirect(end)]
+            addresses += [end.lane for end in self.peer_directory.endpoints(domain) if is_indirect(end)]
         return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(addresses))
 
 
-def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPool) -> PeerCalls:
+def open_peer_calls(dial: Dialer, peer_directory: PeerDirectory, connections: ConnectionPool) -> PeerCalls:
     """As the component that dials."""
 
     def open_channels() -> Channels:
@@ -237,7 +237,7 @@ def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPo
 
         return Channels(dial.credentials, dial.trust, dial.paths.connector)
 
-    return PeerCalls(open_channels, book, dial.paths, connections)
+    return PeerCalls(open_channels, peer_directory, dial.paths, connections)
 
 
 def _elsewhere(place: str, host: str) -> str:

@@ -37,7 +37,7 @@ class PeerDirectory:
         self,
         catalog: Reader,
         saved: Saved,
-        save: Callable[[Saved], None] = lambda book: None,
+        save: Callable[[Saved], None] = lambda saved: None,
         own: Callable[[], Iterable[feed_pb2.Endpoint]] = tuple,
         saved_since: Callable[[], Saved | None] = lambda: None,
     ) -> None:
@@ -162,14 +162,14 @@ class PeerDirectory:
     def keep(self) -> None:
         """Save the directory if it changed. For this home's other processes it also lists local ports for each member,
         at which the coordinator connects them through other homes."""
-        book = {domain: list(ends) for domain, ends in self._published.items()}
+        saved = {domain: list(ends) for domain, ends in self._published.items()}
         for domain, endpoint in self._unpublished.items():
             if not is_indirect(endpoint):
-                book.setdefault(domain, []).insert(0, endpoint)
+                saved.setdefault(domain, []).insert(0, endpoint)
         with contextlib.suppress(OSError):  # the disk is full, or no descriptor is left: the next call saves it
             if self.traversal is not None:
                 for domain in self.members():
-                    book.setdefault(domain, []).append(self.traversal.for_other_processes(domain))
-            if book != self._saved:
-                self._save(book)
-                self._saved = book
+                    saved.setdefault(domain, []).append(self.traversal.for_other_processes(domain))
+            if saved != self._saved:
+                self._save(saved)
+                self._saved = saved

@@ -37,7 +37,7 @@ class Handshakes:
     cannot be reached."""
 
     catalog: Catalog
-    book: PeerDirectory
+    peer_directory: PeerDirectory
     coordinators: PeerCalls
     own: Callable[[], control_pb2.PeerConnectRequest]
     life: Callable[[str], int]
@@ -50,7 +50,7 @@ class Handshakes:
 
     async def tick(self) -> None:
         """One round: a call to each member in a life that was not asked yet."""
-        for domain in self.book.domains():
+        for domain in self.peer_directory.domains():
             life = self.life(domain)
             if not life or self._known.get(domain) == life:
                 continue
@@ -100,6 +100,6 @@ class Handshakes:
         if not introduction.renews_authority:
             with contextlib.suppress(Corrupt):
                 self.outdated[domain] = valid_until(parse_certificate(introduction.member_ca_cert, "its CA"))
-        self.book.learn(domain, introduction.endpoints)
+        self.peer_directory.learn(domain, introduction.endpoints)
         contacts.note_contact(self.catalog.writer, domain)
         self.catalog.writer.member_responses.note_heads(domain, introduction.heads)

@@ -45,7 +45,7 @@ class ReachService:
     """
 
     dial: Dial
-    book: PeerDirectory
+    peer_directory: PeerDirectory
     coordinators: PeerCalls
     peers: Callable[[], Iterable[str]]
     clock: Clock
@@ -55,10 +55,10 @@ class ReachService:
     async def reach(self, caller: Caller, request: control_pb2.ReachRequest) -> control_pb2.ReachReply:
         """Dial the caller's own places, calls and data."""
         domain = caller.peer.member_domain
-        published = self.book.endpoints(domain)
+        published = self.peer_directory.endpoints(domain)
         endpoints = [endpoint for endpoint in published if not is_indirect(endpoint)][:MAX_PLACES]
         places = await asyncio.gather(*(self._reached(domain, endpoint) for endpoint in endpoints))
-        traversal = self.book.traversal
+        traversal = self.peer_directory.traversal
         return control_pb2.ReachReply(
             places=places,
             wall_milliseconds=int(self.clock.wall() * 1000),
@@ -79,7 +79,12 @@ class ReachService:
 
     def _anybody_outside(self) -> bool:
         """Whether this home or another one tells an address that leads there from other networks."""
-        known = [end for domain in self.book.members() for end in self.book.endpoints(domain) if not is_indirect(end)]
+        known = [
+            end
+            for domain in self.peer_directory.members()
+            for end in self.peer_directory.endpoints(domain)
+            if not is_indirect(end)
+        ]
         return any(endpoint.type != "lan" for endpoint in [*self.own(), *known])
 
     async def _ask(self, domain: str) -> control_pb2.ReachAnswer:
@@ -115,7 +120,7 @@ class PathReportService:
 
     async def show(self, caller: Caller, request: control_pb2.ShowPathsRequest) -> control_pb2.ShowPathsReply:
         """Every path of one member, or of all; `measure`: each is tried now."""
-        domains = [request.member] if request.member else sorted(self.coordinators.book.domains())
+        domains = [request.member] if request.member else sorted(self.coordinators.peer_directory.domains())
         members = await asyncio.gather(*(self._member(domain, measure=request.measure) for domain in domains))
         return control_pb2.ShowPathsReply(members=members)
 
