@@ -10,9 +10,9 @@ import pytest
 from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film, tree_of
 from support.writing import FOLDER, SYSTEM, World
 
-from collective.catalog import Catalog, VersionReference
+from collective.catalog import Catalog, VersionReference, holdings
 from collective.catalog.deleted_datastores import delete_datastore
-from collective.catalog.retention import pins
+from collective.catalog.retention import overflow, pins
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, NotFound, Refused
@@ -437,3 +437,17 @@ async def test_the_way_to_what_was_removed_from_a_folder_before_is_told(members:
     await service(members, "alice").rename_datastore(HERE, rename)
     commit_path(alice, operation_id(), control_pb2.RestoreRemoved(path=path, destination=b"/media/film"), "")
     assert alice.reader.tree.find(b"/media/film")
+
+
+async def test_a_file_that_moved_to_other_homes_has_to_be_pinned_before_a_split(members: World) -> None:
+    alice = members.members["alice"].catalog
+    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    film = put_film(alice, b"/media/kids/film", [alice.own_domain])
+    overflow.leave(alice.writer, (media, film), ["bob.media.collective"])
+    holdings.lose(alice.writer, [(media, film)])
+    pins.pin(alice.writer, alice.reader.tree.resolve(b"/media/kids"))
+    with pytest.raises(Conflict) as refused:
+        await split(members)
+    assert "collective pin /media/kids" in refused.value.hint
+    holdings.hold(alice.writer, media, [film])
+    assert (await split(members)).datastore.file_count == 1

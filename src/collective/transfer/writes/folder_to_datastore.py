@@ -16,16 +16,18 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from shlex import quote
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
 from collective.catalog.datastores import MADE_AT, configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
+from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
-from collective.catalog.retention.pins import copy_pins
+from collective.catalog.retention.pins import copy_pins, is_pinned
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.address import member_identity
@@ -222,13 +224,17 @@ class _Splitting:
 
     def _find_layouts(self, old: DataStore, wanted: set[bytes]) -> None:
         """Raises: Conflict (not all of these versions are whole here)."""
+        reader = self._writer.reader
         for ids in by_count(sorted(wanted), LIST_NAMES):
-            for id_, layout in self._writer.reader.held_layouts(old.feed_id, ids).items():
+            for id_, layout in reader.held_layouts(old.feed_id, ids).items():
                 self._layouts[id_] = layout.SerializeToString()
+        for id_ in wanted - self._layouts.keys():  # moved to other homes; without a pin its copy here is about to go
+            if reader.own_domain in reader.holders(old.feed_id, id_) and is_pinned(self._writer, id_):
+                self._layouts[id_] = reader.committed_layout(old.feed_id, id_).SerializeToString()
         if lacking := len(wanted) - len(self._layouts):
             raise Conflict(
-                f"{format_count(lacking, 'file')} in it are not whole at this home",
-                "collective status says what they wait for; try again then",
+                f"this home has no whole copy of {format_count(lacking, 'file')} in it",
+                f"`collective pin {quote(path_text(self._request.path))}` fetches what is missing; try again then",
             )
 
     def _version(self, new: DataStore, node: Node) -> tuple[feed_pb2.Content, feed_pb2.Layout]:
