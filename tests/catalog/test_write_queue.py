@@ -699,3 +699,12 @@ def test_a_read_transaction_leaves_no_old_answer_behind(away: Away) -> None:
             away.put(b"/media/new", b"")
             assert mount.database.value(count) == 0
         assert mount.database.value(count) == 1
+
+
+def test_a_queued_move_does_not_hide_the_size_of_a_later_content(away: Away) -> None:
+    away.ask(control_pb2.MovePath(source=b"/media/hers/film", destination=b"/media/film"))
+    assert away.read(b"/media/film") == b"film"
+    put(away.alice, b"/media/hers/film", b"longer film")
+    away.federation.sync()
+    tree = away.bob.reader.tree
+    assert tree.resolve(b"/media/film").size_bytes == len(away.read(b"/media/film")) == len(b"longer film")

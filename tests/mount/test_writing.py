@@ -1161,6 +1161,21 @@ async def test_an_append_after_chmod_keeps_what_another_mount_appended(home: Hom
     assert stored(home, one) == {b"log": b"one\ntwo\nthree\n"}
 
 
+async def test_an_append_after_chmod_keeps_what_another_home_appended(home: Home) -> None:
+    (mount, committer), alices = await mount_of_bob(home), await home.mount()
+    log = await create(mount, top(mount), b"log", b"one")
+    await mount.settled()
+    await write_log(mount, os.O_APPEND, 3, b"\n")
+    home.coordinator.holders.clear()
+    committer.owner_away = True
+    await mount.files.set_attributes(log.ino, AttributeChange(mode=0o600))
+    await write_log(alices, os.O_APPEND, 4, b"two\n")
+    await create(mount, top(mount), b"log", b"three\n", os.O_APPEND)
+    committer.owner_away = False
+    await mount.settled()
+    assert stored(home, alices) == {b"log": b"one\ntwo\nthree\n"}
+
+
 async def test_a_rename_over_a_file_whose_chmod_is_unsent_is_no_conflict(home: Home) -> None:
     one, other = await home.mount(), await home.mount()
     log = await create(one, top(one), b"log", b"one\n")

@@ -127,9 +127,11 @@ class Overlay:
         if override is not None and override.node is not None and stat.S_ISREG(override.node.mode):
             node = self.base.get(ino)
             override.content = None
-            override.node = override.node._replace(
+            shown = override.node._replace(
                 size_bytes=node.size_bytes, version_id=node.version_id, hole_bytes=node.hole_bytes
             )
+            if shown != override.node:  # else it stays packed
+                override.node = shown
 
     def _forget(self, override: Override) -> None:
         match override:
@@ -195,7 +197,7 @@ class Overlay:
     def get(self, ino: int) -> Node:
         override = self.nodes.get(ino)
         if override is not None:
-            return override.node or self.standing_again(ino) or self._orphan(ino)
+            return self._present(override) or self.standing_again(ino) or self._orphan(ino)
         try:
             node = self.base.get(ino)
         except NotFound:
@@ -203,6 +205,13 @@ class Overlay:
         if ino in self.kept:
             self.kept[ino].node = node
         return node
+
+    def _present(self, override: NodeOverride) -> Node | None:
+        """Where the content is the base's, so is its size: others may have written since the inode was overridden."""
+        if override.content is None:
+            with suppress(NotFound, Refused):
+                self.refresh_content(override.ino)
+        return override.node
 
     def standing_again(self, ino: int) -> Node | None:
         """An inode that was removed here, when the base came to give it a name that was not removed here."""
@@ -266,7 +275,7 @@ class Overlay:
 
     def _shown(self, node: Node) -> Node:
         override = self.nodes.get(node.ino)
-        return (override.node or node) if override is not None else node
+        return (self._present(override) or node) if override is not None else node
 
     def content(self, node: Node) -> Contents:
         override = self.nodes.get(node.ino)
