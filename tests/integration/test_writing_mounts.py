@@ -735,3 +735,24 @@ def test_what_a_killed_mount_had_sent_does_not_hide_a_later_put(alice: Home, tmp
     os.kill(pid, signal.SIGKILL)
     alice.ok("mount", tmp_path / "one")
     assert file.read_bytes() == b"later"
+
+
+@pytest.mark.long
+def test_an_open_folder_whose_removal_is_refused_shows_its_files(federation: Federation, tmp_path: Path) -> None:
+    alice, bob = federation.found("alice"), federation.join("bob")
+    for home in (alice, bob):
+        home.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read,write,delete", "bob@media.collective")
+    wait_for(lambda: bob.run("mkdir", "/media/folder").code == 0, "bob's right to write")
+    wait_for(lambda: not bob.ok("pending", "--json").json["pending"], "alice to have the folder")
+    folder = mounted(bob, tmp_path / "one") / "folder"
+    bob.stop()
+    alice.ok("mkdir", "/media/folder/new")
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        folder.rmdir()
+        bob.start()
+        wait_for(lambda: folder.exists() and os.listdir(folder) == ["new"], "the folder to come back")
+    finally:
+        os.close(descriptor)

@@ -76,6 +76,7 @@ class FileSystem:
         self._list_names = view.list if preparation is None else preparation.list_names
         self._told_alone: dict[Entry, DirectoryHandle] = {}
         self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
+        self.generations: dict[int, int] = {}  # of the same, and of those that came back; 0 for all others
 
     def _note_cached(self, node: Node, parent_ino: int = 0, name: bytes = b"") -> Node:
         """The kernel caches a node, as the entry `name` of `parent_ino` when given."""
@@ -184,7 +185,7 @@ class FileSystem:
     async def rmdir(self, parent_ino: int, name: bytes) -> None:
         removed = await self._changing().remove(parent_ino, name, of_directory=True)
         self._removed_name((parent_ino, name), removed.ino)
-        self._removed_directories[removed.ino] = removed.without_name()
+        self._directory_removed(removed)
 
     async def rename(self, old: Entry, new: Entry, flags: int) -> None:
         replaced = await self._changing().rename(old, new, flags)
@@ -199,7 +200,12 @@ class FileSystem:
         if replaced is not None:
             self._kernel_cache.changed_here(replaced.ino)
             if replaced.is_directory:
-                self._removed_directories[replaced.ino] = replaced.without_name()
+                self._directory_removed(replaced)
+
+    def _directory_removed(self, node: Node) -> None:
+        """The kernel's inode is dead for good. If the removal is refused, another generation makes it use a new one."""
+        self._removed_directories[node.ino] = node.without_name()
+        self.generations[node.ino] = self.generations.get(node.ino, 0) + 1
 
     def _removed_directory(self, ino: int) -> Node | None:
         """A directory without a name that is open, or is a process's working directory."""
@@ -210,7 +216,8 @@ class FileSystem:
         """The kernel dropped these inodes: no program has them open or as its working directory."""
         if self._removed_directories:
             for ino in inos:
-                self._removed_directories.pop(ino, None)
+                if self._removed_directories.pop(ino, None) and self._view.place_of(ino) is None:
+                    del self.generations[ino]
 
     def _listings_of(self, ino: int) -> list[DirectoryHandle]:
         return [listing for listing in self._listings.values() if listing.node.ino == ino]

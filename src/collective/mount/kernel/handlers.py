@@ -402,6 +402,7 @@ class Operations(pyfuse3.Operations):
     def _fill(self, found: pyfuse3.EntryAttributes, node: Node) -> pyfuse3.EntryAttributes:
         settings = self._settings
         found.st_ino = KERNEL_ROOT_INO if node.ino == self._root_ino else node.ino
+        found.generation = self._files.generations.get(node.ino, 0)
         found.st_mode = node.mode & self._shown_bits
         found.st_nlink = node.link_count
         found.st_uid = node.uid if settings.uid is None else settings.uid
