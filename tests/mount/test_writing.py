@@ -1757,3 +1757,25 @@ async def test_the_upload_of_a_removed_file_is_neither_listed_nor_resumed(home: 
         assert successor.writing.write_back.dirty.get(piece.ino) is None
         await successor.settled()
         assert stored(home, successor) == {b"index": b"", b"next": b""}
+
+
+@pytest.mark.parametrize("is_written_first", [True, False])
+async def test_a_file_whose_removal_is_refused_keeps_what_is_saved_in_it(home: Home, is_written_first: bool) -> None:
+    """Writes to a removed file are dropped at its close. That must not include those made under its name."""
+    (mount, committer), alices = await mount_of_bob(home), await home.mount()
+    draft = await create(alices, top(alices), b"draft", b"one\n")
+    await alices.settled()
+    held = await mount.files.open(draft.ino, os.O_WRONLY)
+    committer.owner_away = True
+    if is_written_first:
+        await mount.files.write(held.handle, 0, b"scratch")
+    await mount.files.unlink(top(mount), b"draft")
+    await mount.files.write(held.handle, 0, b"scratch")
+    await alices.files.rename((top(alices), b"draft"), (top(alices), b"log"), 0)
+    await alices.settled()
+    committer.owner_away = False
+    await mount.settled()
+    await create(mount, top(mount), b"log", b"two\n", os.O_APPEND)
+    mount.files.release(held.handle)
+    await mount.settled()
+    assert stored(home, alices) == {b"log": b"one\ntwo\n"}

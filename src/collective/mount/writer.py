@@ -80,6 +80,7 @@ class Writer:
             view.may_rest,
             view.journal_of,
         )
+        view.on_found_by_name = self.write_back.found_by_name
         self._rules = StoreRules(library, view, dirty, author.domain, clock)
         self._contents = FileContents(view, self._rules, leases, self.write_back, committer, wall_ns, observer)
         self.files = OpenFiles(view, reader, self._contents)

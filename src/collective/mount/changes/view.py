@@ -121,6 +121,7 @@ class TreeView:
         self.change_counter = library.tree.change_counter
         self.content = self.overlay.content
         self.place_of = self.overlay.place_of
+        self.on_found_by_name: Callable[[DirtyFile], None] = lambda file: None
         leases.on_granted = self._granted
         self.refresh()
 
@@ -175,7 +176,7 @@ class TreeView:
             return trash
         if is_trash(parent_ino):
             return self.trash.lookup(parent_ino, name)
-        return self._live(self.overlay.lookup(parent_ino, name))
+        return self._named(self.overlay.lookup(parent_ino, name))
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         if is_trash(ino):
@@ -183,7 +184,7 @@ class TreeView:
         entries = self.overlay.list(ino, after, limit)
         if not self._dirty:
             return entries
-        return [(name, self._live(node)) for name, node in entries]
+        return [(name, self._named(node)) for name, node in entries]
 
     def parent(self, ino: int) -> int:
         if is_trash(ino):
@@ -193,6 +194,12 @@ class TreeView:
 
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
         return {} if is_trash(ino) else self.overlay.xattrs(ino)
+
+    def _named(self, node: Node) -> Node:
+        """As `_live`, of a node that was found under a name."""
+        if node.link_count and (dirty := self._dirty.get(node.ino)) is not None:
+            self.on_found_by_name(dirty)
+        return self._live(node)
 
     def _live(self, node: Node) -> Node:
         """With the size and time of a content that is being changed here."""

@@ -211,7 +211,8 @@ class FileContents:
             file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._view.place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
-            if not node.link_count or (place is not None and self._is_shared_memory(*place)):
+            file.is_shared_memory = place is not None and self._is_shared_memory(*place)
+            if not node.link_count or file.is_shared_memory:
                 self.write_back.orphan(node.ino)
         if is_open:
             self.open_inodes[node.ino].changed = file

@@ -117,6 +117,7 @@ class DirtyFile:
     keep_end: int = 0
     provisional: bool = False
     unowned: bool = False
+    is_shared_memory: bool = False  # of a database: unowned although it has a name
     writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # of the table, while that shows the file
     busy: int = 0
     touched: float = 0.0

@@ -327,6 +327,12 @@ class WriteBack:
         if (file := self.dirty.get(ino)) is not None:
             self._drop_soon(file, self.discard)
 
+    def found_by_name(self, file: DirtyFile) -> None:
+        """A removed file has a name again if the removal was refused, or others linked it. It starts anew from the
+        library's content: else all that programs save under that name would be dropped with it."""
+        if self._is_removed(file) and not file.is_shared_memory:
+            self.discard(file)
+
     def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], object]) -> None:
         """At once, or later if the upload under way is needed. The next mount does not resume that upload."""
         self.journal.disown(self._contents.records_of(file))
