@@ -14,6 +14,7 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -29,7 +30,7 @@ from home_in_memory import (
 )
 from memory_library import MemorySource, until
 from replay_world import SETTINGS, submitted
-from support.catalogs import FEDERATION, TestFederation
+from support.catalogs import FEDERATION, TestFederation, put
 from support.memory import tmp_path as tmp_path
 from support.seeds import seeds
 
@@ -1779,3 +1780,18 @@ async def test_a_file_whose_removal_is_refused_keeps_what_is_saved_in_it(home: H
     mount.files.release(held.handle)
     await mount.settled()
     assert stored(home, alices) == {b"log": b"one\ntwo\n"}
+
+
+async def test_a_name_that_arrives_just_after_the_check_makes_a_conflict_and_no_error(home: Home) -> None:
+    """No lease keeps another home's entry from arriving between the check of a change and its record."""
+    mount, _ = await mount_of_bob(home)
+    record = mount.writing.write_back.change
+
+    def record_late(*arguments: Any, **options: Any) -> int:
+        put(home.coordinator.catalog, b"/media/poster", b"hers")
+        return record(*arguments, **options)
+
+    with patch.object(mount.writing.write_back, "change", record_late):
+        await create(mount, top(mount), b"poster", b"his", flags=0)
+    await mount.settled()
+    assert list(stored(home, mount).values()) == [b"hers", b"his"]

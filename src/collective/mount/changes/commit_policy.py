@@ -104,9 +104,8 @@ class Commits:
             return False
         apply = self._view.overlay.apply_promised if promised else self._view.overlay.apply
         if reason := apply(seq, store, operation, operation.time_nanoseconds):
-            # checked before, under the same rules: a user who sees this has found a bug
-            self._observer.error("mount.change_refused", reason=reason)
-            raise OSError(errno.EIO, reason)
+            # A change from elsewhere came in between. The owner settles this one like any other that no longer fits.
+            self._observer.warning("mount.change_refused", reason=reason)
         return True
 
     async def _record_reserved(
