@@ -1795,3 +1795,12 @@ async def test_a_name_that_arrives_just_after_the_check_makes_a_conflict_and_no_
         await create(mount, top(mount), b"poster", b"his", flags=0)
     await mount.settled()
     assert list(stored(home, mount).values()) == [b"hers", b"his"]
+
+
+async def test_a_right_counts_as_soon_as_the_database_has_it(home: Home) -> None:
+    committer = BobsCommitter(home.coordinator)
+    mount = await home.mount(committer, BOB)
+    with patch.object(committer, "may_write", return_value=False), pytest.raises(Refused):
+        await create(mount, top(mount), b"early")
+    await mount_of_bob(home)  # grants it
+    await create(mount, top(mount), b"in time")

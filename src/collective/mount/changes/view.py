@@ -127,6 +127,7 @@ class TreeView:
 
     def refresh(self) -> None:
         """Call it after the database changed: DataStores and rights may be others."""
+        self._refreshed_at = self.change_counter()
         self._writable.clear()
         self._deletable.clear()
         stores = self._datastores()
@@ -247,6 +248,9 @@ class TreeView:
         store = self.store(node.store_id)
         if self._may_write_all(store) or (store.readable and self._may_write_at(store, node, of_names=of_names)):
             return store
+        if self._refreshed_at != self.change_counter():  # the right or the key may have come just now
+            self.refresh()
+            return self.writable_store(node, of_names=of_names)
         raise Refused(f"{store.owner} has not given WRITE here")
 
     def check_taking(self, directory: Node, taken: Node) -> None:
