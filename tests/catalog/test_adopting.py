@@ -10,6 +10,7 @@ import pytest
 from support.catalogs import (
     FEDERATION,
     TestFederation,
+    a_layout,
     check_copies,
     commit_path,
     copies_to_send,
@@ -27,6 +28,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.purge import purge, release_purged
 from collective.catalog.retention import pins, popular
 from collective.catalog.rights import revoke
+from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
 from collective.transfer.api.control import ControlService
@@ -382,3 +384,13 @@ def test_a_purge_waits_until_an_adopter_has_the_files(world: World) -> None:
     list(release_purged(carol.writer))
     assert released_at(carol) == {(world.old.feed_id, world.films[0])}
     assert CAROL in carol.reader.holders(new.feed_id, world.films[0])
+
+
+def test_a_purge_keeps_the_snapshots(world: World) -> None:
+    """A home that lost its database cannot catch up with a truncated feed without them."""
+    old, parts = world.old.feed_id, [a_layout(members=[ALICE, CAROL]) for _ in range(2)]
+    point_to(world.alice.writer, old, fold(world.alice.writer, old), *parts)
+    world.federation.sync()
+    world.remove_alice()
+    list(purge(world.carol.writer, ALICE))
+    assert released_at(world.carol) == {(old, film) for film in world.films}

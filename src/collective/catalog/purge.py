@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adopters_of, release_replaced
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.holdings import STATED_HERE, lose
+from collective.catalog.holdings import STATED_HERE, lose, snapshot_versions
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import purged_key
 from collective.catalog.state.stores import note_change, note_joined
@@ -31,11 +31,12 @@ def release_purged(writer: FeedWriter) -> Iterator[None]:
 
 
 def _release(writer: FeedWriter, store: DataStore) -> Iterator[None]:
-    """All but what an adopter may still have to fetch from here."""
+    """All but what an adopter may still have to fetch from here, and the snapshots: homes still follow the feed."""
     adopters = adopters_of(writer, store)
     if any(one.is_being_adopted for one in adopters):
         return
     writer.database.delete_marks(store.store_number)
+    snapshots = snapshot_versions(writer)
     lacked = "SELECT 1 FROM copies WHERE feed_id = ? AND domain = ? AND version_id = ? AND NOT held AND NOT released"
     for rows in writer.database.batches(
         f"SELECT version_id, {STATED_HERE} FROM versions v WHERE feed_id = ?2 AND version_id > ?3 AND NOT released"
@@ -48,7 +49,8 @@ def _release(writer: FeedWriter, store: DataStore) -> Iterator[None]:
         going = {
             (store.feed_id, version_id): is_here
             for version_id, is_here in rows
-            if not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adopters)
+            if version_id not in snapshots
+            and not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adopters)
         }
         with writer.database.change():
             lose(writer, [version for version, is_here in going.items() if is_here])
