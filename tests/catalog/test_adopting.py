@@ -358,7 +358,7 @@ def test_a_purge_gives_up_the_copies_of_one_home(world: World) -> None:
     carol, old = world.carol, world.old.feed_id
     pins.pin(carol.writer, carol.reader.tree.resolve(b"/media/films"))
     world.remove_alice()
-    list(purge(carol.writer, ALICE))
+    list(purge(carol.writer, ALICE, {BOB}))
     world.federation.sync()
     assert released_at(carol) == {(old, film) for film in world.films}
     assert (carol.reader.tree.find(b"/media"), pins.pinned(carol.writer)) == (None, [])
@@ -373,15 +373,15 @@ def test_a_purge_waits_until_an_adopter_has_the_files(world: World) -> None:
     world.remove_alice()
     next(adopt_datastore(world.bob.writer, world.bob.reader.store(world.old.feed_id), b"/media", 0.0))
     world.federation.sync()
-    list(purge(carol.writer, ALICE))
+    list(purge(carol.writer, ALICE, {BOB}))
     assert not released_at(carol)
     new = world.adopt(world.bob)
-    list(purge(carol.writer, ALICE))
+    list(purge(carol.writer, ALICE, {BOB}))
     assert not released_at(carol)
     assert [one.store.feed_id for one in pins.pinned(carol.writer)] == [new.feed_id]
     holdings.hold(world.bob.writer, new.feed_id, world.films[:1])
     world.federation.sync()
-    list(release_purged(carol.writer))
+    list(release_purged(carol.writer, {BOB}))
     assert released_at(carol) == {(world.old.feed_id, world.films[0])}
     assert CAROL in carol.reader.holders(new.feed_id, world.films[0])
 
@@ -392,5 +392,39 @@ def test_a_purge_keeps_the_snapshots(world: World) -> None:
     point_to(world.alice.writer, old, fold(world.alice.writer, old), *parts)
     world.federation.sync()
     world.remove_alice()
-    list(purge(world.carol.writer, ALICE))
+    list(purge(world.carol.writer, ALICE, {BOB}))
     assert released_at(world.carol) == {(old, film) for film in world.films}
+
+
+@pytest.mark.parametrize("purging", ["bob", "carol"])
+async def test_a_purge_waits_for_the_successor_of_a_stolen_home(world: World, purging: str) -> None:
+    with world.alice.database.change():
+        world.alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=ALICE, successor=BOB))
+    world.federation.sync()
+    world.remove_alice()
+    list(purge(world.federation.catalogs[purging].writer, ALICE, {BOB}))
+    world.federation.sync()
+    await ControlService(world.bob, Mock()).adopt_inherited()
+    (new,) = world.bob.reader.own_datastores()
+    assert world.bob.reader.holders(new.feed_id, world.films[0]) == [CAROL]
+
+
+def test_a_purge_waits_for_the_entries_of_an_adopter(world: World) -> None:
+    """carol knows that bob has adopted all, and not yet that he counts on her copies."""
+    bob, carol = world.bob, world.carol
+    list(begin_adoption(world, 0))
+    feed = bob.writer.own_member_feed()
+    for entry in bob.writer.entries_beyond(feed, carol.reader.heads()[feed]):
+        carol.receiver.receive(entry)
+    list(purge(carol.writer, ALICE, in_step=()))
+    assert not released_at(carol)
+
+
+def test_an_adoption_interrupts_a_purge(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.catalog.purge.VERSIONS_AT_ONCE", 1)
+    world.remove_alice()
+    steps = purge(world.carol.writer, ALICE, {BOB})
+    next(steps)
+    world.adopt(world.bob)
+    list(steps)
+    assert len(released_at(world.carol)) == 1

@@ -59,14 +59,15 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
 
 
 def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
-    """What a removed member left that nobody who may has adopted whole."""
+    """What a removed member left that nobody who may has adopted whole, also if this home has purged it."""
     reader = writer.reader
-    stores = [store for store in reader.datastores() if store.owner == owner and not store.is_deleted]
+    stores = [store for store in reader.datastores() if store.owner == owner and store.path == store.path_before]
     successors = [store for store in reader.datastores() if store.adopted_whole]
     return [
         old
         for old in stores
-        if not any(
+        if not old.is_being_adopted
+        and not any(
             successor.adopts == old.feed_id and _may_have_adopted(writer, successor, old) for successor in successors
         )
     ]

@@ -2,39 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
-from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adopters_of, release_replaced
+from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adopters_of, release_replaced
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import STATED_HERE, lose, snapshot_versions
+from collective.catalog.key_backups import recovery_notices
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import purged_key
 from collective.catalog.state.stores import note_change, note_joined
 
 
-def purge(writer: FeedWriter, owner: str) -> Iterator[None]:
+def purge(writer: FeedWriter, owner: str, in_step: Container[str]) -> Iterator[None]:
     """Hide a removed member's DataStores at this home, end their pins and release their versions. A change at each
-    step; after an interruption the next round of deletion releases the rest."""
+    step; after an interruption the next round of deletion releases the rest.
+
+    `in_step`: members whose newest entries are here.
+    """
     yield from release_replaced(writer)  # moves the pins of what was adopted
     with writer.database.change():
         writer.database.set_meta(purged_key(owner), 1)
         note_joined(writer.database)
         note_change(writer.database)
-    yield from release_purged(writer)
+    yield from release_purged(writer, in_step)
 
 
-def release_purged(writer: FeedWriter) -> Iterator[None]:
+def release_purged(writer: FeedWriter, in_step: Container[str]) -> Iterator[None]:
     """Release the versions of purged members, and state their copies as lost. A change at each step."""
     for store in writer.reader.datastores():
         if writer.reader.is_purged(store.owner):
-            yield from _release(writer, store)
+            yield from _release(writer, store, in_step)
 
 
-def _release(writer: FeedWriter, store: DataStore) -> Iterator[None]:
-    """All but what an adopter may still have to fetch from here, and the snapshots: homes still follow the feed."""
+def awaited_adopter(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> str | None:
+    """The member that may need any version of a DataStore: its adoption is not all here, or it succeeds a stolen home
+    and has not begun."""
     adopters = adopters_of(writer, store)
-    if any(one.is_being_adopted for one in adopters):
+    for one in adopters:
+        if one.is_being_adopted or not (one.owner == writer.own_domain or one.owner in in_step):
+            return one.owner
+    if not adopters and store.feed_id in {one.feed_id for one in adoptable_from(writer, store.owner)}:
+        for each in recovery_notices(writer.reader):
+            successor = each.notice.successor
+            is_named = each.asked == each.notice.member_domain == store.owner
+            if is_named and successor in writer.reader.active_members() and writer.reader.could_adopt(successor, store):
+                return successor
+    return None
+
+
+def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> Iterator[None]:
+    """All but what an adopter may still have to fetch from here, and the snapshots: homes still follow the feed."""
+    if awaited_adopter(writer, store, in_step):
         return
+    adopters = adopters_of(writer, store)
     writer.database.delete_marks(store.store_number)
     snapshots = snapshot_versions(writer)
     lacked = "SELECT 1 FROM copies WHERE feed_id = ? AND domain = ? AND version_id = ? AND NOT held AND NOT released"
@@ -46,6 +66,8 @@ def _release(writer: FeedWriter, store: DataStore) -> Iterator[None]:
         after=(b"",),
         size=VERSIONS_AT_ONCE,
     ):
+        if adopters_of(writer, store) != adopters:
+            return  # the next round judges anew
         going = {
             (store.feed_id, version_id): is_here
             for version_id, is_here in rows

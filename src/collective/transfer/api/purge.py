@@ -41,7 +41,7 @@ class PurgeService:
             raise NotFound(f"{domain} was never a member", "`collective federation members` lists them")
         means: list[str] = await asyncio.to_thread(list, self._means(domain, await self.unconfirmed()))
         if request.really:
-            await in_slices(self.catalog.write, purge(self.catalog.writer, domain))
+            await in_slices(self.catalog.write, purge(self.catalog.writer, domain, self.deletion.in_step()))
             self.catalog.notifier.notify()
             self.deletion.soon()
         return control_pb2.PurgeMemberReply(member=domain, means=means)

@@ -194,7 +194,7 @@ class Deletion:
                 raise Conflict("; ".join(reasons), "it goes on by itself")
             await self._note_long_uploads()
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
-            await in_slices(self.catalog.write, release_purged(self.catalog.writer))
+            await in_slices(self.catalog.write, release_purged(self.catalog.writer, self.in_step()))
             lacking_bytes = lacking_room(*nodes_room(self.nodes.all())) if self.is_full() else 0
             unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)
