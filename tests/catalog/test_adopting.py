@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import (
@@ -32,6 +32,7 @@ from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
 from collective.transfer.api.control import ControlService
+from collective.transfer.api.purge import PurgeService
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
@@ -428,3 +429,17 @@ def test_an_adoption_interrupts_a_purge(world: World, monkeypatch: pytest.Monkey
     world.adopt(world.bob)
     list(steps)
     assert len(released_at(world.carol)) == 1
+
+
+async def test_a_purge_warns_of_last_copies_that_are_pinned_or_given_up(world: World) -> None:
+    """Neither is placed on this home. A DataStore without copies is named too, since it disappears."""
+    bob, old = world.bob, world.old.feed_id
+    datastores.create_datastore(world.alice.writer, b"/notes", 0, 1, {})
+    holdings.hold(bob.writer, old, world.films[:2])
+    holdings.lose(bob.writer, [(old, world.films[0])])
+    world.federation.sync()
+    world.remove_alice()
+    service = PurgeService(bob, Mock(), FEDERATION, AsyncMock(return_value={CAROL}))
+    media, notes, *_ = (await service.purge(Mock(), control_pb2.PurgeMemberRequest(member="alice"))).means
+    assert "1 file version, 5.00 kB; 2 may be lost for good" in media
+    assert notes.startswith("/notes: ")

@@ -27,6 +27,8 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     alice.ok("datastore", "create", "/media", "--replicas", "3")
     alice.ok("datastore", "grant", "/media", "read", "*@media.collective")
     alice.ok("put", film, "/media/film", "--level", "two")
+    alice.ok("datastore", "create", "/notes")
+    alice.ok("datastore", "grant", "/notes", "read,write", "carol@media.collective")
     backup = tmp_path / "backup"
     backup.write_bytes(os.urandom(3_000_000))
     alice.ok("datastore", "create", "/backups")
@@ -37,7 +39,9 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     assert refused.code == 1
     assert "alice@media.collective is a member" in refused.err
     wait_for(lambda: has_all_copies(alice), "copies at all three homes")
+    wait_for(lambda: not carol.run("ls", "/notes").code, "carol to have the key")
     alice.stop()
+    carol.ok("put", backup, "/notes/late")
     carol.ok("federation", "remove", "alice", "--now")
     wait_for(lambda: "removed" in bob.ok("federation", "members").out, "bob to know it")
 
@@ -55,7 +59,8 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
 
     listed = carol.run("federation", "purge", "alice")
     assert listed.code == 1
-    assert "/backups: nobody has adopted it; this home deletes its copies of 1 file, 3.00 MB\n" in listed.out
+    assert "no member has adopted it; this home gives up its copies of 1 file version, 3.00 MB\n" in listed.out
+    assert "/notes: 1 change of yours never reached its owner" in listed.out
     assert "/backups" in carol.ok("datastore", "list").out
     carol.ok("federation", "purge", "alice", "--yes")
     assert "/backups" not in carol.ok("datastore", "list").out

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+import json
+from collections.abc import Container, Iterator, Set
 
 from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adopters_of, release_replaced
 from collective.catalog.feeds.writer import FeedWriter
@@ -79,3 +80,26 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
             statement = "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?"
             writer.database.execute_many(statement, list(going))
         yield
+
+
+def copies_here(writer: FeedWriter, store: DataStore, unconfirmed: Set[str]) -> tuple[int, int, int]:
+    """(versions, plain bytes) of a DataStore that this home holds, also by a pin; and how many of these and of the
+    copies that it gave up no other member holds, beside the `unconfirmed`. Not for event loops."""
+    ((versions, size_bytes, alone),) = writer.database.rows(
+        "SELECT total(here), total(here * size_bytes), total(NOT EXISTS (SELECT 1 FROM copies c JOIN members m"
+        " ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = ?2 AND c.version_id = k.version_id AND c.held"
+        " AND c.domain <> ?1 AND c.domain NOT IN (SELECT value FROM json_each(?3))))"
+        " FROM (SELECT v.version_id, v.size_bytes, coalesce(s.held, 1) AS here FROM versions v"
+        " LEFT JOIN stated_copies s ON s.feed_id = ?2 AND s.domain = ?1 AND s.version_id = v.version_id"
+        " WHERE v.feed_id = ?2 AND NOT v.released AND (s.held IS NOT NULL OR v.writer = ?1)"
+        " AND NOT EXISTS (SELECT 1 FROM snapshots WHERE v.version_id IN (public_version, sealed_version))) k",
+        writer.own_domain,
+        store.feed_id,
+        json.dumps(sorted(unconfirmed)),
+    )
+    return int(versions), int(size_bytes), int(alone)
+
+
+def queued_changes(writer: FeedWriter, store: DataStore) -> int:
+    """How many changes of this home a DataStore's owner never committed."""
+    return writer.database.value("SELECT count(*) FROM staged WHERE feed_id = ? AND state <> 'done'", store.feed_id)

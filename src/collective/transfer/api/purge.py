@@ -8,9 +8,8 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import adopters_of
-from collective.catalog.holdings import held_here
 from collective.catalog.models import path_text
-from collective.catalog.purge import purge
+from collective.catalog.purge import awaited_adopter, copies_here, purge, queued_changes
 from collective.core.address import member_identity, named_member
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
@@ -39,23 +38,32 @@ class PurgeService:
             raise Refused(f"{member_identity(domain)} relies on the copies at this home", hint)
         if domain not in reader.removed_members():
             raise NotFound(f"{domain} was never a member", "`collective federation members` lists them")
-        means: list[str] = await asyncio.to_thread(list, self._means(domain, await self.unconfirmed()))
+        unconfirmed = await self.unconfirmed()
+        means: list[str] = await asyncio.to_thread(list, self._means(domain, unconfirmed, self.deletion.in_step()))
         if request.really:
             await in_slices(self.catalog.write, purge(self.catalog.writer, domain, self.deletion.in_step()))
             self.catalog.notifier.notify()
             self.deletion.soon()
         return control_pb2.PurgeMemberReply(member=domain, means=means)
 
-    def _means(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
-        held = {one.path: one for one in held_here(self.catalog.writer, unconfirmed) if one.owner == domain}
-        for store in (one for one in self.catalog.reader.datastores() if one.owner == domain):
-            path, here = path_text(store.path_before), held.get(store.path)
-            if adopters := adopters_of(self.catalog.writer, store):
+    def _means(self, domain: str, unconfirmed: Set[str], in_step: Set[str]) -> Iterator[str]:
+        writer = self.catalog.writer
+        for store in (one for one in writer.reader.datastores() if one.owner == domain):
+            path = path_text(store.path_before)
+            if awaited := awaited_adopter(writer, store, in_step):
+                yield f"{path}: all of it stays until {member_identity(awaited)} has adopted it and is connected"
+            elif adopters := adopters_of(writer, store):
                 adopter = member_identity(adopters[0].owner)
                 yield f"{path}: the files that {adopter} adopted stay; what was removed or overwritten is deleted"
-            elif here is not None:
-                copies = f"{format_count(here.versions, 'file')}, {format_size(here.size_bytes)}"
-                lost = f"; {here.alone} may be lost for good, as no other home confirms a copy" if here.alone else ""
-                yield f"{path}: nobody has adopted it; this home deletes its copies of {copies}{lost}"
+            elif any(here := copies_here(writer, store, unconfirmed)) or not store.is_deleted:
+                versions, size_bytes, alone = here
+                copies = f"{format_count(versions, 'file version')}, {format_size(size_bytes)}"
+                lost = f"; {alone} may be lost for good, as no other home confirms a copy" if alone else ""
+                yield f"{path}: no member has adopted it; this home gives up its copies of {copies}{lost}"
+            if queued := queued_changes(writer, store):
+                yield (
+                    f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"
+                    " after a purge: see `collective pending`"
+                )
         yield "that member's DataStores disappear from this home's library and mounts; other homes keep theirs"
         yield "the space comes back after a day of running, sooner on a full disk"
