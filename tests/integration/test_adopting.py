@@ -42,7 +42,7 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     wait_for(lambda: not carol.run("ls", "/notes").code, "carol to have the key")
     alice.stop()
     carol.ok("put", backup, "/notes/late")
-    carol.ok("federation", "remove", "alice", "--now")
+    assert "`collective federation purge`" in carol.ok("federation", "remove", "alice", "--now").out
     wait_for(lambda: "removed" in bob.ok("federation", "members").out, "bob to know it")
 
     before = {home.name: chunks_of(home) for home in (bob, carol)}

@@ -113,14 +113,14 @@ class RemovalService:
     def _means(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
-            path = store.path.decode(errors="replace")
+            path = store.path_before.decode(errors="replace")
             if store.owner == domain and not (store.is_deleted or key_recipients(self.catalog.reader, store) & others):
                 yield (
                     f"{path}: no other member may read it, so its files can never be fetched again; the owner of a lost"
                     " or stolen home has to finish `collective recover` first"
                 )
             elif store.owner == domain:
-                yield f"{path}: nothing changes in it any more; what others hold of it stays until `federation purge`"
+                yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
             elif store.owner == self.catalog.own_domain:
                 counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
                 if alone := counts.versions_with_fewer(1, others):
@@ -128,6 +128,7 @@ class RemovalService:
                     yield f"{path}: {alone} of your files have no other holder: fetch them first, or {lost}"
                 if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
                     yield f"{path}: {unsure} of your files may be lost: no home that stays can confirm a copy now"
+        yield "copies of its files take space at each home until `collective federation purge` is typed there"
         yield "its rights, machines and open invites end everywhere within seconds"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
 

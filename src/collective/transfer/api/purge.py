@@ -34,8 +34,8 @@ class PurgeService:
         self.catalog.writer.check_rights_verified()
         domain, reader = named_member(request.member, self.federation_domain), self.catalog.reader
         if domain in reader.active_members() or domain == reader.own_domain:
-            hint = "only what another member left after `collective federation remove` can be purged"
-            raise Refused(f"{member_identity(domain)} relies on the copies at this home", hint)
+            hint = "another member can be purged after `collective federation remove` at the home that admits members"
+            raise Refused(f"{member_identity(domain)} is a member, and relies on the copies at this home", hint)
         if domain not in reader.removed_members():
             raise NotFound(f"{domain} was never a member", "`collective federation members` lists them")
         unconfirmed = await self.unconfirmed()
