@@ -290,7 +290,7 @@ def test_the_top_folder_is_adopted_with_its_owner_and_extended_attributes(world:
     assert (top.uid, top.gid, world.carol.reader.tree.xattrs(top.ino)) == (7, 8, {b"user.kind": b"films"})
 
 
-def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: World) -> None:
+async def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: World) -> None:
     world.remove_alice()
     world.adopt(world.bob)
     put(world.bob, b"/media/new")
@@ -301,6 +301,9 @@ def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: Wo
     world.federation.sync()
     assert world.carol.reader.tree.find(b"/media/new")
     assert world.carol.reader.tree.find(b"/media/films/list", ALICE)
+    service = PurgeService(world.carol, Mock(), FEDERATION, AsyncMock(return_value=set()))
+    reply = await service.purge(Mock(), control_pb2.PurgeMemberRequest(member="alice"))
+    assert "its adopter was removed too" in reply.means[0]
 
 
 def test_replaced_versions_are_released_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,7 +47,7 @@ class PurgeService:
         return control_pb2.PurgeMemberReply(member=domain, means=means)
 
     def _means(self, domain: str, unconfirmed: Set[str], in_step: Set[str]) -> Iterator[str]:
-        writer = self.catalog.writer
+        writer, removed = self.catalog.writer, self.catalog.reader.removed_members()
         for store in (one for one in writer.reader.datastores() if one.owner == domain):
             path = path_text(store.path_before)
             if awaited := awaited_adopter(writer, store, in_step):
@@ -59,7 +59,10 @@ class PurgeService:
                 versions, size_bytes, alone = here
                 copies = f"{format_count(versions, 'file version')}, {format_size(size_bytes)}"
                 lost = f"; {alone} may be lost for good, as no other home confirms a copy" if alone else ""
-                yield f"{path}: no member has adopted it; this home gives up its copies of {copies}{lost}"
+                state = "no member has adopted it"
+                if any(one.adopts == store.feed_id and one.owner in removed for one in writer.reader.datastores()):
+                    state = "its adopter was removed too, and files stay only where a later DataStore keeps them"
+                yield f"{path}: {state}; this home gives up its copies of {copies}{lost}"
             if queued := queued_changes(writer, store):
                 yield (
                     f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"
