@@ -446,3 +446,17 @@ async def test_a_purge_warns_of_last_copies_that_are_pinned_or_given_up(world: W
     media, notes, *_ = (await service.purge(Mock(), control_pb2.PurgeMemberRequest(member="alice"))).means
     assert "1 file version, 5.00 kB; 2 may be lost for good" in media
     assert notes.startswith("/notes: ")
+
+
+def test_the_search_for_lost_copies_does_not_read_the_purged_ones(world: World) -> None:
+    """`status`, repair and each statement make it."""
+    films = put_versions(world.alice, world.old.feed_id, 100, [ALICE, CAROL])
+    world.federation.sync()
+    holdings.hold(world.carol.writer, world.old.feed_id, films)
+    world.remove_alice()
+    list(purge(world.carol.writer, ALICE, ()))
+    with world.carol.database.change() as connection:
+        connection.set_progress_handler(step := Mock(return_value=0), 1)
+        holdings.all_lost_here(world.carol.writer)
+        connection.set_progress_handler(None, 0)
+    assert 0 < step.call_count < 5 * len(films)

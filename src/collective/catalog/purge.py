@@ -60,7 +60,7 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
     snapshots = snapshot_versions(writer)
     lacked = "SELECT 1 FROM copies WHERE feed_id = ? AND domain = ? AND version_id = ? AND NOT held AND NOT released"
     for rows in writer.database.batches(
-        f"SELECT version_id, {STATED_HERE} FROM versions v WHERE feed_id = ?2 AND version_id > ?3 AND NOT released"
+        f"SELECT version_id, released, {STATED_HERE} FROM versions v WHERE feed_id = ?2 AND version_id > ?3"
         " ORDER BY version_id",
         writer.own_domain,
         store.feed_id,
@@ -71,8 +71,8 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
             return  # the next round judges anew
         going = {
             (store.feed_id, version_id): is_here
-            for version_id, is_here in rows
-            if version_id not in snapshots
+            for version_id, is_released, is_here in rows
+            if not (is_released or version_id in snapshots)
             and not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adopters)
         }
         with writer.database.change():
