@@ -83,7 +83,7 @@ def moved_line(store: dict[str, Any]) -> str:
 
 def safety_lines(store: dict[str, Any]) -> Iterator[str]:
     """What a DataStore survives, what moved out of this home, how often it could be read, how old its backup is."""
-    if store.get("survives"):
+    if store.get("survives") and store.get("readable", True):  # a former reader knows only the files of that time
         yield f"survives the loss of: {store['survives']}"
     if store.get("moved_files"):
         yield moved_line(store)

@@ -77,7 +77,8 @@ class CommittedTree:
         from difflib import get_close_matches  # a millisecond that no other command waits for
 
         shown_path = path.decode(errors="replace")
-        known = [store.path.decode(errors="replace") for store in self._stores if owner in (None, store.owner)]
+        visible = [store for store in self._stores if owner in (None, store.owner) and not store.is_deleted]
+        known = [store.path.decode(errors="replace") for store in visible]
         near = get_close_matches("/".join(shown_path.split("/")[:2]), known, n=1)
         meant = f"is {near[0]} meant? Else " if near else ""
         return NotFound(
