@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from support.catalogs import TestFederation, a_layout, put, tree_of
@@ -16,7 +16,9 @@ from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
+from collective.chunks import encrypt_key_page, page_name
 from collective.core.errors import Conflict, NotFound, Unreachable
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.wire import feed_pb2
 
@@ -310,3 +312,15 @@ async def test_a_home_without_a_node_does_not_read_its_tree_for_a_snapshot(homes
     with pytest.raises(Unreachable):
         await SnapshotMaker(homes.alice, nodes, tickets, Mock(), Mock(), Mock(), homes.folder, 1).tick(0)
     assert not homes.alice.database.has("SELECT 1 FROM snapshot_blocks")
+
+
+async def test_a_snapshot_opens_whose_entry_names_a_later_key() -> None:
+    """As a release made it when a right was revoked meanwhile."""
+    keys = [bytes([number]) * 32 for number in range(3)]
+    page = encrypt_key_page(keys[1], [bytes(32)])
+    catalog = Mock(**{"database.column.return_value": keys, "reader.pages.return_value": {}})
+    taker = SnapshotTaker(catalog, *[Mock()] * 6)
+    answers = [Unreachable("it is off"), [encrypt_key_page(keys[0], [bytes(32)])], [page]]
+    with patch.object(RpcTicketProvider, "fetch_pages", side_effect=answers):
+        offer = Mock(encrypted=Mock(key_pages=[page_name(page)]))
+        assert await taker._key_that_opens(offer, ["absent", "lying", "honest"]) == keys[1]

@@ -30,6 +30,7 @@ from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
 from collective.catalog.state.stores import SNAPSHOT_COPIES
+from collective.chunks import decrypt_key_page, page_name
 from collective.core.errors import CollectiveError, Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.net.paths.table import Paths
@@ -245,6 +246,8 @@ class SnapshotTaker:
         holders = [domain for domain in dict.fromkeys(named) if domain != own]
         if all(map(reader.page, layout.pages)):  # after a lost database nothing else says that it is here
             holders.append(own)
+        if encrypted:
+            key = await self._key_that_opens(offer, holders) or key
         connections = ConnectionPool(self.dial, self.catalog.clock, self.paths)
         fetcher = Fetcher(
             _OfferedVersion(layout, holders, reader),
@@ -269,6 +272,24 @@ class SnapshotTaker:
         finally:
             path.unlink(missing_ok=True)
             await fetcher.close()
+
+    async def _key_that_opens(self, offer: Offer, holders: Sequence[str]) -> bytes | None:
+        """Which of several keys of a DataStore its snapshot has. The entry of an earlier release names the wrong one
+        if the key was rotated while the snapshot was made."""
+        keys: list[bytes] = self.catalog.database.column("SELECT key FROM keys WHERE feed_id = ?", offer.store_id)
+        if len(keys) < 2 or not (names := offer.encrypted.key_pages[:1]):
+            return None
+        pages, provider = self.catalog.reader.pages(names), RpcTicketProvider(self.coordinators)
+        for holder in holders:
+            if names[0] not in pages:
+                with suppress(CollectiveError):
+                    sent = await provider.fetch_pages(holder, offer.store_id, offer.encrypted.version_id, names)
+                    pages = {page_name(page): page for page in sent}
+        for key in keys:
+            with suppress(Corrupt):
+                decrypt_key_page(key, pages.get(names[0], b""))
+                return key
+        return None
 
     def _own_ticket(self, layout: feed_pb2.Layout) -> control_pb2.OpenVersionReply:
         signed, expires = self.tickets.read(self.catalog.own_domain, layout.layout_hash)
