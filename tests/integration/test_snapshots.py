@@ -104,10 +104,10 @@ def folded_before_a_friend_joined(federation: Federation, tmp_path: Path, storag
     return alice, bob
 
 
-def recover_without_database(home: Home) -> None:
+def recover_without_database(home: Home, *options: str) -> None:
     for path in home.path.glob("catalog.db*"):
         path.unlink()
-    home.start()
+    home.start(*options)
     wait_for(lambda: home.status()["doubt"] is None, "recovery mode to end")
 
 
@@ -128,3 +128,30 @@ def test_a_snapshot_outlives_the_disk_of_a_datastore_with_one_copy(federation: F
     shutil.rmtree(alice.path / "storage" / "chunks")
     recover_without_database(alice)
     alice.ok("mkdir", "/media/7/more")
+
+
+def test_the_lost_snapshot_of_an_absent_owner_holds_up_no_recovery(federation: Federation) -> None:
+    bob, alice = federation.found("bob"), federation.join("alice")
+    fold_often(alice)
+    for home in (bob, alice):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media")
+    for number in range(10):
+        alice.ok("mkdir", f"/media/{number}")
+    wait_for(lambda: told(bob, "snapshot.dropped"), "bob to drop entries", DROP_SECONDS)
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    wait_for(lambda: bob.run("ls", "/media/9").code == 0, "bob to have the grant")
+    alice.kill()
+    bob.kill()
+    shutil.rmtree(bob.path / "storage" / "chunks")
+    bob.start()
+    carol = federation.join("carol")
+    carol.start()
+    wait_for(lambda: told(carol, "sync.snapshot_refused"), "carol to miss the snapshot")
+    carol.stop()
+    recover_without_database(carol, "--without", "alice")
+    bob.ok("federation", "remove", "alice", "--now")
+    federation.connected()
+    carol.stop()
+    recover_without_database(carol)

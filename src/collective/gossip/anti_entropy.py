@@ -262,10 +262,14 @@ class AntiEntropy:
                 self._disputed[feed, disputed] = None
         return feeds
 
-    def behind(self, peer: str, known: Mapping[bytes, Place]) -> tuple[int, int]:
-        """(entries the peer lacks, entries lacking here) as far as is known."""
+    def behind(self, peer: str, known: Mapping[bytes, Place], ignored: Collection[bytes] = ()) -> tuple[int, int]:
+        """(entries the peer lacks, entries lacking here outside the `ignored` feeds) as far as is known."""
         there = sum(_steps(known.get(feed, NOWHERE), self.heads[feed].place) for feed in self._shared(peer))
-        here = sum(_steps(self.heads[feed].place if feed in self.heads else NOWHERE, at) for feed, at in known.items())
+        here = sum(
+            _steps(self.heads[feed].place if feed in self.heads else NOWHERE, at)
+            for feed, at in known.items()
+            if feed not in ignored
+        )
         return there, here
 
     def known_all(self, peer: str) -> dict[bytes, Place]:

@@ -115,9 +115,9 @@ class GossipDriver:
         """The state of every other member as this one sees it. `with_lag` compares each feed for each member."""
         now, states = self._clock.monotonic(), {}
         for domain, peer in sorted(self._engine.membership.peers.items()):
-            behind, ahead = (
-                self._engine.entropy.behind(domain, peer.known) if with_lag and peer.compared else (None, None)
-            )
+            behind = ahead = None
+            if with_lag and peer.compared:
+                behind, ahead = self._engine.entropy.behind(domain, peer.known, self._parts.taker.orphaned)
             states[domain] = PeerState(
                 state=peer.state,
                 endpoint=self._dial.used(domain),

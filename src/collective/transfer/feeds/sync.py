@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
 from collective.catalog.entries.entry import MAX_ENTRY_BYTES, parse_entry, parse_store_public
-from collective.catalog.feeds import contacts
+from collective.catalog.feeds import contacts, rollback_check
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
 from collective.core.errors import CollectiveError, Conflict, Unreachable
@@ -32,6 +33,7 @@ BYTES_AT_ONCE = 256 * 1024  # applied in one turn of the writer thread: some 3,0
 SILENCE_SECONDS = 15.0
 STREAM_SECONDS = SILENCE_SECONDS + MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND  # gRPC shows only whole messages
 CONNECT_SECONDS = 10.0
+ORPHANED_RETRY_SECONDS = 60.0
 
 
 class EntryServer:
@@ -105,6 +107,9 @@ class EntryTaker:
     coordinators: PeerCalls
     after_receive: Callable[[], Awaitable[None]]
     take_snapshot: Callable[[str, bytes], Awaitable[bool]]  # (peer, entry that points to it)
+    orphaned: dict[bytes, float] = field(default_factory=dict)
+    """Removed members' feeds whose snapshot could not be fetched, and when to try again. Nothing waits for them, since
+    no owner makes another."""
     _entries_only: set[str] = field(default_factory=set)  # peers from or through whom a snapshot could not be had
     _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
 
@@ -175,8 +180,10 @@ class EntryTaker:
                 returned = returned or message.keeps_nothing
                 try:
                     if message.snapshot_entry:
-                        progress = await self._start_from(domain, message) or progress
-                        complete = False  # what follows it is asked for next
+                        started = await self._start_from(domain, message)
+                        progress = started or progress
+                        if started or feeds is not None or self._is_awaited(message.feed_id):
+                            complete = False  # what follows it is asked for next
                     elif message.entries and message.feed_id not in left:
                         new = await self.take(domain, message.feed_id, message.entries)
                         progress = new > 0 or progress
@@ -222,6 +229,12 @@ class EntryTaker:
             except TimeoutError:
                 raise Unreachable(f"{domain} has sent nothing for {STREAM_SECONDS:.0f} s") from None
 
+    def _is_awaited(self, feed_id: bytes) -> bool:
+        """Whether a recovery waits for a feed's snapshot. An owner that it goes on without may have the only copy."""
+        store = self.catalog.reader.find_store(feed_id)
+        absent = rollback_check.excused(self.catalog.writer)
+        return feed_id not in self.orphaned and not (store and store.owner in absent)
+
     def _has_last(self, message: control_pb2.FollowReply) -> bool:
         """Whether the last entry of a message stands here; one of an epoch that lost is passed over, and what follows
         it may be new."""
@@ -229,6 +242,9 @@ class EntryTaker:
 
     async def _start_from(self, domain: str, message: control_pb2.FollowReply) -> bool:
         """Start a feed from a snapshot; a peer through whom it cannot be had is asked for entries the next time."""
+        now, reader = self.catalog.clock.monotonic, self.catalog.reader
+        if now() < self.orphaned.get(message.feed_id, -math.inf):
+            return False
         try:
             started = await self.take_snapshot(domain, message.snapshot_entry)
         except CollectiveError as error:
@@ -236,8 +252,11 @@ class EntryTaker:
                 "sync.snapshot_refused", peer=domain, feed=message.feed_id.hex(), reason=error.message
             )
             self._entries_only.add(domain)
+            if (store := reader.find_store(message.feed_id)) and store.owner in reader.removed_members():
+                self.orphaned[store.feed_id] = now() + ORPHANED_RETRY_SECONDS
             return False
         self._entries_only.discard(domain)
+        self.orphaned.pop(message.feed_id, None)
         entry = parse_entry(message.snapshot_entry)
         for pointer in parse_store_public(entry.public_part).snapshots:
             self._bases.setdefault(domain, {})[entry.header.feed_id] = pointer.base
