@@ -65,7 +65,7 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
 
 @pytest.mark.long
 def test_an_owner_without_storage_forwards_a_friends_files(federation: Federation, tmp_path: Path) -> None:
-    """Until a third home is there, the owner's status names the cause."""
+    """Until a third home is there, the owner's status names the cause. The loss of its lists of chunks changes nothing."""
     alice, bob = federation.found("alice", storage=""), federation.join("bob")
     alice.start()
     bob.start()
@@ -78,6 +78,12 @@ def test_an_owner_without_storage_forwards_a_friends_files(federation: Federatio
     wait_for(lambda: bob.run("put", tmp_path / "early", "/shared/early").code == 0, "bob's right to write")
     wait_for(lambda: "fewer than 2 copies" in alice.run("status").out, "the warning")
     assert "copies are being made" not in alice.run("status").out
+    federation.connected()
+    alice.stop()
+    for path in [*alice.path.glob("catalog.db*"), *alice.path.glob("pages-*")]:
+        path.unlink()
+    alice.start()
+    wait_for(lambda: alice.status()["doubt"] is None, "recovery mode to end")
 
     federation.join("carol").start()
     wait_for(lambda: "fewer than 2 copies" not in alice.run("status").out, "the copy at carol's", 90)

@@ -225,15 +225,18 @@ def versions_stated_here(
     writer: FeedWriter, after: tuple[bytes, bytes], limit: int, *, with_lost: bool = False
 ) -> list[tuple[bytes, bytes]]:
     """(store, version) that this home says it holds whole, in order, past one of them. `with_lost`: also those of
-    `versions_lost`."""
+    `versions_lost`, and own files that other homes alone hold: their owner forwards them when a copy is lost."""
     stated_as_owner = (
         "EXISTS (SELECT 1 FROM datastores d CROSS JOIN stated_copies s USING (feed_id) WHERE d.feed_id = v.feed_id"
         " AND d.owner = ?1 AND s.domain = ?1 AND s.version_id = v.version_id)"
     )
-    stated = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner})" if with_lost else STATED_HERE
+    wanted = f"{STATED_HERE} AND {_KEPT_HERE}"
+    if with_lost:
+        elsewhere = f"v.feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?1) AND NOT {PLACED_HERE}"
+        wanted = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner}) AND {_KEPT_HERE} OR {elsewhere}"
     return writer.database.rows(
         "SELECT v.feed_id, v.version_id FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND NOT v.released"
-        f" AND {stated} AND {_KEPT_HERE} ORDER BY v.feed_id, v.version_id LIMIT ?4",
+        f" AND ({wanted}) ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,
         *after,
         limit,
