@@ -65,6 +65,7 @@ PRINTS = (  # in an order in which each finds what it prints
     ("warm", STEERS),
     ("federation members",),
     ("federation remove", STEERS),
+    ("federation purge", STEERS),
     ("federation leave",),
     ("federation deputy add", STEERS),
     ("federation take-over",),

@@ -119,7 +119,10 @@ def shown(catalog: Catalog) -> dict[bytes, object]:
 def look_into(catalog: Catalog) -> None:
     """All can be listed, and what is asked of a file, mallory's too, has an answer or an error that says why not."""
     files = cast(
-        Any, SimpleNamespace(root_ino=catalog.reader.tree.root().ino, stored_bytes=lambda node: node.size_bytes)
+        Any,
+        SimpleNamespace(
+            root_ino=catalog.reader.tree.root().ino, stored_bytes=lambda node: node.size_bytes, generations={}
+        ),
     )
     kernel = Operations(files, MountSettings(catalog.database.path), SILENT)
     for path in tree_of(catalog):

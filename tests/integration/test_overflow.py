@@ -65,7 +65,7 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
 
 @pytest.mark.long
 def test_an_owner_without_storage_forwards_a_friends_files(federation: Federation, tmp_path: Path) -> None:
-    """Until a third home is there, the owner's status names the cause. The loss of its lists of chunks changes nothing."""
+    """Until a third home is there, the owner's status names the cause. Meanwhile it loses its lists of chunks."""
     alice, bob = federation.found("alice", storage=""), federation.join("bob")
     alice.start()
     bob.start()
