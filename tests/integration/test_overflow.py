@@ -44,6 +44,7 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
     there = holders(alice, "/media/old")
     assert len(there) == 2
     assert "alice" not in there
+    assert "wrote it" not in alice.ok("debug", "chunks", "--file", "/media/old").out
     assert "moved to other homes: 1 file, 41.9 MB" in alice.ok("status").out
     assert "moved to other homes: 1 file, 41.9 MB" in alice.ok("layout", "show").out
 

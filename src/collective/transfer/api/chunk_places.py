@@ -48,14 +48,14 @@ class ChunkPlaces:
             return
         layout = self.catalog.reader.layout(content.store_id, content.version_id)
         reply.chunk_size_bytes = layout.chunk_size_bytes
-        reply.members.extend(self._members(content))
+        reply.members.extend(self._members(content, layout))
         reply.nodes.extend(self.nodes.descriptions())
         for name in layout.pages:
             await self._add_page(reply, content, await self._page(content, name))
             yield reply
             reply = control_pb2.ShowChunksReply()
 
-    def _members(self, version: VersionReference) -> list[control_pb2.CopyAtMember]:
+    def _members(self, version: VersionReference, layout: feed_pb2.Layout) -> list[control_pb2.CopyAtMember]:
         key = version.store_id, version.version_id
         whole, placed = self.catalog.reader.holders(*key), self.catalog.reader.placed_members(*key)
         own = self.catalog.own_domain
@@ -64,7 +64,7 @@ class ChunkPlaces:
                 member=domain,
                 whole=domain in whole,
                 placed=domain in placed,
-                wrote=[domain] == placed[:1],
+                wrote=domain in layout.members[:1],
                 answers=domain == own or domain in self.present,
             )
             for domain in dict.fromkeys([*placed, *whole])
