@@ -157,7 +157,7 @@ def test_whoever_wrote_into_anothers_datastore_fetches_what_it_lost(federation: 
     assert alice.reader.partial_holders(*version) == []
     assert holdings.versions_lost(alice.writer) == [], "its writer sends it again"
     assert holdings.versions_lost(alice.writer, away={bob.own_domain}) == [version]
-    assert version in holdings.versions_stated_here(alice.writer, (b"", b""), 9, with_lost=True), "its pages are wanted"
+    assert version in holdings.versions_needing_pages(alice.writer, (b"", b""), 9), "its pages are wanted"
     assert copies_to_send(bob) == [(*version, ALICE)]
     holdings.hold(alice.writer, store.feed_id, [layout.version_id])
 

@@ -119,7 +119,7 @@ def test_the_pages_of_returned_versions_are_fetched(federation: TestFederation, 
     with meanwhile(federation) as alice:
         requests = pages_wanted(alice.reader)
     end_search(alice.writer, requests)  # it began before carol returned
-    assert (media, version) in holdings.versions_stated_here(alice.writer, (b"", b""), 9, with_lost=True)
+    assert (media, version) in holdings.versions_needing_pages(alice.writer, (b"", b""), 9)
     assert pages_wanted(alice.reader)
 
 

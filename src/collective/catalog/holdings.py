@@ -221,22 +221,29 @@ def _add_unnamed(
 # ---------------------------------------------------------------- what is to be done
 
 
-def versions_stated_here(
-    writer: FeedWriter, after: tuple[bytes, bytes], limit: int, *, with_lost: bool = False
-) -> list[tuple[bytes, bytes]]:
-    """(store, version) that this home says it holds whole, in order, past one of them. `with_lost`: also those of
-    `versions_lost`, and own files that other homes alone hold: their owner forwards them when a copy is lost."""
+def versions_stated_here(writer: FeedWriter, after: tuple[bytes, bytes], limit: int) -> list[tuple[bytes, bytes]]:
+    """(store, version) that this home says it holds whole, in order, past one of them."""
+    return _versions_where(writer, f"{STATED_HERE} AND {_KEPT_HERE}", after, limit)
+
+
+def versions_needing_pages(writer: FeedWriter, after: tuple[bytes, bytes], limit: int) -> list[tuple[bytes, bytes]]:
+    """As `versions_stated_here`, with those of `versions_lost`, and own files that only other homes hold: their owner
+    forwards them when a copy is lost."""
     stated_as_owner = (
         "EXISTS (SELECT 1 FROM datastores d CROSS JOIN stated_copies s USING (feed_id) WHERE d.feed_id = v.feed_id"
         " AND d.owner = ?1 AND s.domain = ?1 AND s.version_id = v.version_id)"
     )
-    wanted = f"{STATED_HERE} AND {_KEPT_HERE}"
-    if with_lost:
-        elsewhere = f"v.feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?1) AND NOT {PLACED_HERE}"
-        wanted = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner}) AND {_KEPT_HERE} OR {elsewhere}"
+    here = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner}) AND {_KEPT_HERE}"
+    elsewhere = f"v.feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?1) AND NOT {PLACED_HERE}"
+    return _versions_where(writer, f"{here} OR {elsewhere}", after, limit)
+
+
+def _versions_where(
+    writer: FeedWriter, condition: str, after: tuple[bytes, bytes], limit: int
+) -> list[tuple[bytes, bytes]]:
     return writer.database.rows(
         "SELECT v.feed_id, v.version_id FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND NOT v.released"
-        f" AND ({wanted}) ORDER BY v.feed_id, v.version_id LIMIT ?4",
+        f" AND ({condition}) ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,
         *after,
         limit,

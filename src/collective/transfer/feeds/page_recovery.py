@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, holdings
-from collective.catalog.holdings import versions_stated_here
+from collective.catalog.holdings import versions_needing_pages
 from collective.catalog.recovery import missing_pages
 from collective.chunks import page_name
 from collective.core.errors import CollectiveError, Unreachable
@@ -24,7 +24,7 @@ PAUSE_SECONDS = 30.0
 
 @dataclass
 class PageRecovery:
-    """Fetches the pages of versions that this home holds, or lost and fetches again, and lists no more."""
+    """Fetches the missing pages of versions that this home holds, repairs or forwards."""
 
     catalog: Catalog
     provider: RpcTicketProvider
@@ -40,7 +40,7 @@ class PageRecovery:
         lost: list[tuple[bytes, bytes]] = []
         after = (b"", b"")
         absent: set[str] = set()
-        while versions := versions_stated_here(self.catalog.writer, after, VERSIONS_PER_SLICE, with_lost=True):
+        while versions := versions_needing_pages(self.catalog.writer, after, VERSIONS_PER_SLICE):
             after = versions[-1]
             for version in versions:
                 names = missing_pages.missing_pages(self.catalog.reader, *version)
