@@ -59,7 +59,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
 
 
 def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
-    """What a removed member left that nobody who may has adopted whole, also if this home has purged it."""
+    """A removed member's DataStores that no reader has fully adopted, including those that this home has purged."""
     reader = writer.reader
     stores = [store for store in reader.datastores() if store.owner == owner and store.path == store.path_before]
     successors = [store for store in reader.datastores() if store.adopted_whole]
@@ -73,7 +73,7 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     ]
 
 
-def adopters_of(writer: FeedWriter, old: DataStore) -> list[DataStore]:
+def adoptions_of(writer: FeedWriter, old: DataStore) -> list[DataStore]:
     """The DataStores in which members have adopted a removed member's, or are adopting it."""
     return [
         store
@@ -111,7 +111,7 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
 
 def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
     """This home's DataStore that an adoption before began. Raises: Conflict."""
-    for store in adopters_of(writer, old):
+    for store in adoptions_of(writer, old):
         shown = path_text(store.path_before)
         if store.owner != writer.own_domain:
             whose = member_identity(store.owner)

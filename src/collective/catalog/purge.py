@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Container, Iterator, Set
 
-from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adopters_of, release_replaced
+from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adoptions_of, release_replaced
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import STATED_HERE, lose, snapshot_versions
 from collective.catalog.key_backups import recovery_notices
@@ -38,11 +38,11 @@ def release_purged(writer: FeedWriter, in_step: Container[str]) -> Iterator[None
 def awaited_adopter(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> str | None:
     """The member that may need any version of a DataStore: its adoption is not all here, or it succeeds a stolen home
     and has not begun."""
-    adopters = adopters_of(writer, store)
-    for one in adopters:
+    adoptions = adoptions_of(writer, store)
+    for one in adoptions:
         if one.is_being_adopted or not (one.owner == writer.own_domain or one.owner in in_step):
             return one.owner
-    if not adopters and store.feed_id in {one.feed_id for one in adoptable_from(writer, store.owner)}:
+    if not adoptions and store.feed_id in {one.feed_id for one in adoptable_from(writer, store.owner)}:
         for each in recovery_notices(writer.reader):
             successor = each.notice.successor
             is_named = each.asked == each.notice.member_domain == store.owner
@@ -55,7 +55,7 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
     """All but what an adopter may still have to fetch from here, and the snapshots: homes still follow the feed."""
     if awaited_adopter(writer, store, in_step):
         return
-    adopters = adopters_of(writer, store)
+    adoptions = adoptions_of(writer, store)
     writer.database.delete_marks(store.store_number)
     snapshots = snapshot_versions(writer)
     lacked = "SELECT 1 FROM copies WHERE feed_id = ? AND domain = ? AND version_id = ? AND NOT held AND NOT released"
@@ -67,13 +67,13 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
         after=(b"",),
         size=VERSIONS_AT_ONCE,
     ):
-        if adopters_of(writer, store) != adopters:
+        if adoptions_of(writer, store) != adoptions:
             return  # the next round judges anew
         going = {
             (store.feed_id, version_id): is_here
             for version_id, is_released, is_here in rows
             if not (is_released or version_id in snapshots)
-            and not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adopters)
+            and not any(writer.database.has(lacked, one.feed_id, one.owner, version_id) for one in adoptions)
         }
         with writer.database.change():
             lose(writer, [version for version, is_here in going.items() if is_here])

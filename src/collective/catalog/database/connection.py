@@ -247,7 +247,7 @@ class Database:
         self.execute(query, f" {tree} ", f" {new_tree} ")
 
     def delete_marks(self, tree: int) -> None:
-        """Delete what `move_marks` moves."""
+        """Delete a tree's pins and times of reading."""
         self.execute("DELETE FROM meta WHERE instr(key, ?)", f" {tree} ")
 
     def add_triggers(self, script: str, **functions: Callable[..., None]) -> None:

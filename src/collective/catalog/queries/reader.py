@@ -633,5 +633,5 @@ def _is_intact(entry: bytes, digest: object) -> bool:
 
 
 def purged_key(member: str) -> str:
-    """In the table `meta`."""
+    """The key in the table `meta` that marks a member as purged."""
     return f"purged:{member}"

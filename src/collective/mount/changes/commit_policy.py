@@ -104,7 +104,7 @@ class Commits:
             return False
         apply = self._view.overlay.apply_promised if promised else self._view.overlay.apply
         if reason := apply(seq, store, operation, operation.time_nanoseconds):
-            # A change from elsewhere came in between. The owner settles this one like any other that no longer fits.
+            # It conflicts with a concurrent change. It is in the journal, so the owner resolves or refuses it.
             self._observer.warning("mount.change_refused", reason=reason)
         return True
 

@@ -76,7 +76,7 @@ class FileSystem:
         self._list_names = view.list if preparation is None else preparation.list_names
         self._told_alone: dict[Entry, DirectoryHandle] = {}
         self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
-        self.generations: dict[int, int] = {}  # of the same, and of those that came back; 0 for all others
+        self.generations: dict[int, int] = {}  # FUSE generation by ino, of directories removed here; else 0
 
     def _note_cached(self, node: Node, parent_ino: int = 0, name: bytes = b"") -> Node:
         """The kernel caches a node, as the entry `name` of `parent_ino` when given."""

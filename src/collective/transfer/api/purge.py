@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator, Set
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
-from collective.catalog.adopted_datastores import adopters_of
+from collective.catalog.adopted_datastores import adoptions_of
 from collective.catalog.models import path_text
 from collective.catalog.purge import awaited_adopter, copies_here, purge, queued_changes
 from collective.core.address import member_identity, named_member
@@ -52,8 +52,8 @@ class PurgeService:
             path = path_text(store.path_before)
             if awaited := awaited_adopter(writer, store, in_step):
                 yield f"{path}: all of it stays until {member_identity(awaited)} has adopted it and is connected"
-            elif adopters := adopters_of(writer, store):
-                adopter = member_identity(adopters[0].owner)
+            elif adoptions := adoptions_of(writer, store):
+                adopter = member_identity(adoptions[0].owner)
                 yield f"{path}: the files that {adopter} adopted stay; what was removed or overwritten is deleted"
             elif any(here := copies_here(writer, store, unconfirmed)) or not store.is_deleted:
                 versions, size_bytes, alone = here

@@ -230,7 +230,7 @@ class EntryTaker:
                 raise Unreachable(f"{domain} has sent nothing for {STREAM_SECONDS:.0f} s") from None
 
     def _is_awaited(self, feed_id: bytes) -> bool:
-        """Whether a recovery waits for a feed's snapshot. An owner that it goes on without may have the only copy."""
+        """Whether a recovery waits for a feed's snapshot. An owner named with `--without` may have the only copy."""
         store = self.catalog.reader.find_store(feed_id)
         absent = rollback_check.excused(self.catalog.writer)
         return feed_id not in self.orphaned and not (store and store.owner in absent)
