@@ -193,6 +193,16 @@ def test_what_is_held_here_and_nowhere_else(federation: TestFederation) -> None:
     assert holdings.held_here(bob.writer) == [HeldHere(b"/media", ALICE, 1, 1 << 20, 1, 1 << 20)]
 
 
+def test_a_pinned_copy_can_be_the_last_one(federation: TestFederation) -> None:
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    (film,) = put_versions(alice, store.feed_id, 1, [ALICE])
+    federation.sync()
+    holdings.hold(bob.writer, store.feed_id, [film])
+    assert [(one.versions, one.alone) for one in holdings.held_here(bob.writer)] == [(1, 0)]
+    assert [(one.versions, one.alone) for one in holdings.held_here(bob.writer, {ALICE})] == [(1, 1)]
+
+
 def test_a_lost_disk_writes_little_however_much_was_on_it(federation: TestFederation) -> None:
     """Every follower counts none of it. What each statement repeats for the earliest versions has an end."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")

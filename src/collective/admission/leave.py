@@ -49,7 +49,8 @@ class LeaveService:
         unconfirmed = await self.unconfirmed() - {self.catalog.own_domain}
         if request.really:
             await self._send_on_the_way()
-        reply = control_pb2.LeaveReply(means=list(self._means(unconfirmed)))
+        held = await asyncio.to_thread(holdings.held_here, self.catalog.writer, unconfirmed)
+        reply = control_pb2.LeaveReply(means=list(self._means(held, unconfirmed)))
         if request.really:
             self.note_left()
             try:
@@ -80,8 +81,7 @@ class LeaveService:
         totals = outbox.pending_totals(self.catalog.writer)
         return {owner: count for owner, state, count, *_ in totals if state == outbox.WAITING}
 
-    def _means(self, unconfirmed: Set[str]) -> Iterator[str]:
-        held = holdings.held_here(self.catalog.writer, unconfirmed)
+    def _means(self, held: list[HeldHere], unconfirmed: Set[str]) -> Iterator[str]:
         yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
         yield from _foreign_words(each for each in held if each.owner != self.catalog.own_domain)
         if unconfirmed and any(each.alone for each in held):

@@ -26,11 +26,17 @@ LIVE = (
     " OR EXISTS (SELECT 1 FROM snapshots s WHERE s.feed = f.id"
     " AND v.version_id IN (s.public_version, s.sealed_version)))"
 )
-_SNAPSHOT_VERSIONS = "SELECT public_version FROM snapshots UNION ALL SELECT sealed_version FROM snapshots"
+SNAPSHOT_VERSIONS = "SELECT public_version FROM snapshots UNION ALL SELECT sealed_version FROM snapshots"
 # whether this home (?1) says that a version v is whole here; who wrote it says so by the entry (docs/protocol/feeds.md)
 STATED_HERE = (
     "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
     " AND s.version_id = v.version_id), v.writer = ?1)"
+)
+# whether a member holds a version v: not this home (?1), nor one in the JSON list ?2
+HELD_ELSEWHERE = (
+    "EXISTS (SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
+    " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1"
+    " AND c.domain NOT IN (SELECT value FROM json_each(?2)))"
 )
 # whether a version v is placed on this home (?1)
 PLACED_HERE = (
@@ -382,7 +388,7 @@ def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[byte
 
 def snapshot_versions(writer: FeedWriter) -> set[bytes]:
     """The ids of both parts of all snapshots that are kept."""
-    return set(writer.database.column(_SNAPSHOT_VERSIONS))
+    return set(writer.database.column(SNAPSHOT_VERSIONS))
 
 
 def versions_off_target(
@@ -403,7 +409,7 @@ def versions_off_target(
     """
     replicas = writer.reader.store(store_id).replicas
     members = len(writer.reader.active_members().keys() - gone)
-    too_few = f"placed < ?3 OR placed < ?9 AND p.version_id IN ({_SNAPSHOT_VERSIONS})"
+    too_few = f"placed < ?3 OR placed < ?9 AND p.version_id IN ({SNAPSHOT_VERSIONS})"
     rows = writer.database.rows(
         # One pass in the order in which placements lie, which ends at the limit: a subquery around the groups would be
         # computed and sorted whole for each portion. Only what is off the target is looked at more closely.
@@ -474,16 +480,13 @@ def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
 
 
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
-    """What this home holds, by DataStore, as its readers count it; of a DataStore it cannot read all not released.
-    Without snapshots. Copies at the `ignored` members are no other copies."""
+    """What this home holds, also by a pin, by DataStore, as its readers count it; of a DataStore it cannot read all not
+    released. Without snapshots. Copies at the `ignored` members are no other copies. Not for event loops."""
     rows = writer.database.rows(
-        "SELECT v.feed_id, count(*), sum(v.size_bytes), sum(alone), sum(alone * v.size_bytes) FROM (SELECT c.feed_id,"
-        " c.version_id, NOT EXISTS (SELECT 1 FROM copies o JOIN members m ON m.domain = o.domain AND NOT m.removed"
-        " WHERE o.feed_id = c.feed_id AND o.version_id = c.version_id AND o.domain <> ?1 AND o.held"
-        " AND o.domain NOT IN (SELECT value FROM json_each(?2))) AS alone"
-        " FROM copies c WHERE c.domain = ?1 AND c.held AND NOT c.released) c"
-        " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN feeds f USING (feed_id)"
-        f" WHERE (f.opened_seq = 0 OR {LIVE}) AND v.version_id NOT IN ({_SNAPSHOT_VERSIONS}) GROUP BY v.feed_id",
+        "SELECT feed_id, count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.feed_id,"
+        f" v.size_bytes, NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
+        f" WHERE f.kind = 'store' AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
+        f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS})) GROUP BY feed_id",
         writer.own_domain,
         json.dumps(sorted(ignored)),
     )

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterator, Set
 
 from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adoptions_of, release_replaced
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.holdings import STATED_HERE, lose, snapshot_versions
+from collective.catalog.holdings import HELD_ELSEWHERE, SNAPSHOT_VERSIONS, STATED_HERE, lose, snapshot_versions
 from collective.catalog.key_backups import recovery_notices
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import purged_key
@@ -86,16 +86,13 @@ def copies_here(writer: FeedWriter, store: DataStore, unconfirmed: Set[str]) -> 
     """(versions, plain bytes) of a DataStore that this home holds, also by a pin; and how many of these and of the
     copies that it gave up no other member holds, beside the `unconfirmed`. Not for event loops."""
     ((versions, size_bytes, alone),) = writer.database.rows(
-        "SELECT total(here), total(here * size_bytes), total(NOT EXISTS (SELECT 1 FROM copies c JOIN members m"
-        " ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = ?2 AND c.version_id = k.version_id AND c.held"
-        " AND c.domain <> ?1 AND c.domain NOT IN (SELECT value FROM json_each(?3))))"
-        " FROM (SELECT v.version_id, v.size_bytes, coalesce(s.held, 1) AS here FROM versions v"
-        " LEFT JOIN stated_copies s ON s.feed_id = ?2 AND s.domain = ?1 AND s.version_id = v.version_id"
-        " WHERE v.feed_id = ?2 AND NOT v.released AND (s.held IS NOT NULL OR v.writer = ?1)"
-        " AND NOT EXISTS (SELECT 1 FROM snapshots WHERE v.version_id IN (public_version, sealed_version))) k",
+        f"SELECT total(coalesce(s.held, 1)), total(coalesce(s.held, 1) * v.size_bytes), total(NOT {HELD_ELSEWHERE})"
+        " FROM versions v LEFT JOIN stated_copies s ON s.feed_id = ?3 AND s.domain = ?1 AND s.version_id = v.version_id"
+        " WHERE v.feed_id = ?3 AND NOT v.released AND (s.held IS NOT NULL OR v.writer = ?1)"
+        f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS})",
         writer.own_domain,
-        store.feed_id,
         json.dumps(sorted(unconfirmed)),
+        store.feed_id,
     )
     return int(versions), int(size_bytes), int(alone)
 
