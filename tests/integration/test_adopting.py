@@ -62,7 +62,9 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     assert "no member has adopted it; this home gives up its copies of 1 file version, 3.00 MB\n" in listed.out
     assert "/notes: 1 change of yours never reached its owner" in listed.out
     assert "/backups" in carol.ok("datastore", "list").out
+    assert "holds 3.00 MB of alice@media.collective, who was removed" in carol.run("status").out, "not the adopted film"
     carol.ok("federation", "purge", "alice", "--yes")
+    assert "who was removed" not in carol.run("status").out
     assert "/backups" not in carol.ok("datastore", "list").out
     wait_for(lambda: "1 may be lost for good" in bob.run("federation", "purge", "alice").out, "bob's to be the last")
     bob.stop()

@@ -36,7 +36,7 @@ from collective.health.key_safety import key_findings, key_notes, keys_document,
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
-from collective.health.space import ReturningSpace, pledges_document
+from collective.health.space import ReturningSpace, pledges_document, removed_member_notes
 from collective.health.store_safety import (
     StoreSafety,
     assess,
@@ -303,6 +303,7 @@ class StatusService:
         yield from authority_findings(reader, self.history.missed_seconds, outdated, now)
         yield from invited_notes(writer, invited)
         yield from full_member_notes(reader)
+        yield from removed_member_notes(reader)
         yield from other_homes_notes(reader, now)
 
     def _own_findings(self) -> Iterable[Finding]:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from collective.catalog import Catalog
+from collective.catalog import Catalog, Reader
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here
 from collective.catalog.queries.copy_totals import copy_totals
@@ -92,6 +92,23 @@ class ReturningSpace:
                     "quota-spent",
                     path,
                 )
+
+
+def removed_member_notes(reader: Reader) -> Iterator[Finding]:
+    """Copies here of removed members' DataStores that are neither adopted nor purged."""
+    removed, here = reader.removed_members(), copy_totals(reader, "feed_id", domain=reader.own_domain)
+    held = Counter[str]()
+    for store in reader.datastores():
+        if store.owner in removed and not store.is_hidden and store.feed_id in here:
+            held[store.owner] += here[store.feed_id].held_bytes
+    for domain, size_bytes in sorted((+held).items()):
+        yield Finding(
+            "note",
+            f"this home holds {format_size(size_bytes)} of {member_identity(domain)}, who was removed",
+            f"`collective datastore adopt` keeps such files; `collective federation purge {domain}` frees the space",
+            "removed-member-copies",
+            domain,
+        )
 
 
 def pledges_document(writer: FeedWriter, pledged_bytes: int) -> dict[str, object]:
