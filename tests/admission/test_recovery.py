@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation
+from support.catalogs import FEDERATION, TestFederation, operation_id
 from support.memory import tmp_path as tmp_path
 
 from collective.admission import AdmittingHome, RecoveryService, open_home_keys
@@ -27,7 +27,7 @@ from collective.catalog.enrolments import find_enrolment
 from collective.catalog.key_backups import homes_with_backup, key_backup, recovery_notices
 from collective.core.errors import Conflict, Corrupt, NotFound, Refused
 from collective.core.observe import SILENT
-from collective.health.key_safety import stolen_homes
+from collective.health.key_safety import other_homes_notes, stolen_homes
 from collective.identity import MemberAuthority
 from collective.identity.invite_code import invite_keys, parse_invite_code
 from collective.identity.recovery_words import new_recovery_words, recovery_key
@@ -140,6 +140,17 @@ async def test_a_home_that_answers_is_not_lost(world: World) -> None:
     world.federation.sync()
     (notice,) = recovery_notices(world.alice.reader)
     assert (notice.asked, notice.notice.member_domain, notice.notice.refused) == (BOB, ALICE, True)
+
+
+async def test_the_note_about_a_recovery_ends_with_the_removal_of_the_lost_home(world: World) -> None:
+    world.back_up()
+    await world.allow()
+    now = world.federation.clock.wall()
+    assert list(other_homes_notes(world.bob.reader, now))
+    removal = feed_pb2.RemoveMember(member_domain=ALICE)
+    world.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    world.federation.sync()
+    assert not list(other_homes_notes(world.bob.reader, now))
 
 
 async def test_what_cannot_be_recovered_is_named(world: World) -> None:

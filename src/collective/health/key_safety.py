@@ -105,8 +105,9 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
 
 def other_homes_notes(reader: Reader, now: float) -> Iterator[Finding]:
     """Other members' homes that are being brought back."""
+    others = reader.active_members().keys() - {reader.own_domain}
     for one in _recent(reader, now):
-        if one.notice.member_domain not in (reader.own_domain, one.asked) and not one.notice.refused:
+        if one.notice.member_domain in others - {one.asked} and not one.notice.refused:
             lost = member_identity(one.notice.member_domain)
             yield Finding(
                 "note",
