@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from collective.catalog.database.connection import Database
 from collective.catalog.feeds.contacts import known_contacts, never_connected
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
@@ -49,7 +50,6 @@ class Responses:
         self.heads: dict[tuple[str, bytes], int] = {}  # (member, feed) -> the highest seq they reported
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
-        self.snapshots: dict[bytes, int] = {}  # feed -> the base seq of the snapshot that was offered last
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
     @property
@@ -242,6 +242,5 @@ def _lacking_snapshots(writer: FeedWriter) -> Iterable[str]:
     """The paths of own DataStores whose trees are to come from snapshots."""
     for store in writer.reader.own_datastores():
         feed = writer.reader.feed(store.feed_id)
-        opened, dropped = (feed.opened_seq, feed.dropped_seq) if feed else (0, 0)
-        if opened < max(dropped, writer.member_responses.snapshots.get(store.feed_id, 0)):
+        if lacks_snapshot(writer.reader, store.feed_id) or (feed and feed.opened_seq < feed.dropped_seq):
             yield store.path.decode(errors="replace")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from collective.catalog.entries.entry import ParsedEntry, parse_entry, parse_store_public
+from collective.catalog.entries.entry import MAX_SEQ, ParsedEntry, parse_entry, parse_store_public
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.snapshots.kept import Snapshot, kept_snapshots
@@ -59,6 +59,8 @@ def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
     if kind != "store":
         raise Corrupt("a snapshot was offered of a feed that has none")
     offer = _offer(entry, owner)
+    if offer is not None and max(offer.base.epoch_number, offer.base.seq) > MAX_SEQ:
+        raise Corrupt("a snapshot begins where no feed can be")
     return offer if offer is not None and can_start_from(writer, offer.store_id, offer.base) else None
 
 

@@ -26,6 +26,7 @@ from collective.catalog import (
     maintenance,
     public_snapshot_key,
 )
+from collective.catalog.feeds.missing_snapshots import note_offered
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
@@ -181,7 +182,7 @@ class SnapshotTaker:
         async with self._gates.setdefault(offer.store_id, asyncio.Lock()):
             if not load.can_start_from(self.catalog.writer, offer.store_id, offer.base):
                 return False
-            self.catalog.writer.member_responses.snapshots[offer.store_id] = offer.base.seq
+            await self.catalog.write(partial(note_offered, self.catalog.database, offer.store_id, offer.base))
             place = offer.store_id, offer.owner, offer.base.seq
             await self._fetch(offer, peer, encrypted=False)
             await self.catalog.change(open_wraps)  # the key may have come with the same pull
