@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from support.catalogs import TestFederation, a_layout, put, tree_of
+from support.catalogs import TestFederation, a_layout, operation_id, put, tree_of
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores, holdings
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
@@ -20,7 +21,8 @@ from collective.chunks import encrypt_key_page, page_name
 from collective.core.errors import Conflict, NotFound, Unreachable
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
-from collective.wire import feed_pb2
+from collective.transfer.feeds.sync import EntryTaker
+from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
 
@@ -324,3 +326,47 @@ async def test_a_snapshot_opens_whose_entry_names_a_later_key() -> None:
     with patch.object(RpcTicketProvider, "fetch_pages", side_effect=answers):
         offer = Mock(encrypted=Mock(key_pages=[page_name(page)]))
         assert await taker._key_that_opens(offer, ["absent", "lying", "honest"]) == keys[1]
+
+
+def remove_alice(homes: Homes) -> None:
+    removal = feed_pb2.RemoveMember(member_domain=ALICE)
+    homes.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    homes.federation.sync()
+
+
+async def test_a_recovery_asks_each_peer_for_entries_before_it_ends_without_a_feed(homes: Homes) -> None:
+    """Its mounts would show the DataStore empty, though a peer has all entries."""
+    store = homes.create(b"/media")
+    remove_alice(homes)
+
+    async def offering(*_: object) -> AsyncIterator[control_pb2.FollowReply]:
+        yield control_pb2.FollowReply(feed_id=store, snapshot_entry=b"offer")
+
+    taker = EntryTaker(homes.bob, Mock(), AsyncMock(), AsyncMock(side_effect=NotFound("it is lost")))
+    with patch.object(EntryTaker, "_answers", side_effect=offering) as asked:
+        for peer in ("carol.media.collective", "dave.media.collective"):
+            assert not (await taker.pull(peer)).complete
+            assert (await taker.pull(peer)).complete
+            assert asked.call_args.args[1].entries_only
+
+
+async def miss_a_snapshot(homes: Homes) -> tuple[bytes, bytes]:
+    """bob's database is set back, he fails to fetch a snapshot, and restarts; the DataStore and the offer."""
+    store = homes.create(b"/media")
+    homes.grant(b"/media")
+    old = homes.federation.saved_database("bob")
+    put(homes.alice, b"/media/later")
+    truncate.drop_entries(homes.alice.writer, store, homes.snapshot(store, BOB, ALICE))
+    offer = offers.offer_for(homes.alice.writer, store, None)
+    homes.catalog = homes.federation.restart("bob", old)
+    with patch.object(homes, "_fetch", side_effect=NotFound("it is lost")), pytest.raises(NotFound):
+        await homes.take(ALICE, offer)
+    homes.catalog = homes.bob = homes.federation.restart("bob")
+    return store, offer
+
+
+async def test_a_snapshot_is_known_to_be_missing_until_it_arrives(homes: Homes) -> None:
+    store, offer = await miss_a_snapshot(homes)
+    assert lacks_snapshot(homes.bob.reader, store)
+    await homes.take(ALICE, offer)
+    assert not lacks_snapshot(homes.bob.reader, store)

@@ -182,7 +182,8 @@ class EntryTaker:
                     if message.snapshot_entry:
                         started = await self._start_from(domain, message)
                         progress = started or progress
-                        if started or feeds is not None or self._is_awaited(message.feed_id):
+                        is_last_resort = feeds is None and request.entries_only
+                        if started or not is_last_resort or self._is_awaited(message.feed_id):
                             complete = False  # what follows it is asked for next
                     elif message.entries and message.feed_id not in left:
                         new = await self.take(domain, message.feed_id, message.entries)
@@ -244,6 +245,7 @@ class EntryTaker:
         """Start a feed from a snapshot; a peer through whom it cannot be had is asked for entries the next time."""
         now, reader = self.catalog.clock.monotonic, self.catalog.reader
         if now() < self.orphaned.get(message.feed_id, -math.inf):
+            self._entries_only.add(domain)
             return False
         try:
             started = await self.take_snapshot(domain, message.snapshot_entry)
