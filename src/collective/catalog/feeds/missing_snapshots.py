@@ -28,5 +28,6 @@ def lacks_snapshot(reader: Reader, feed_id: bytes) -> bool:
 
 def _offered(database: Database, feed_id: bytes) -> feed_pb2.Position:
     return feed_pb2.Position(
-        epoch_number=database.meta(f"offered_epoch {feed_id.hex()}"), seq=database.meta(f"offered_seq {feed_id.hex()}")
+        epoch_number=database.meta(f"offered_epoch {feed_id.hex()}") or 0,
+        seq=database.meta(f"offered_seq {feed_id.hex()}") or 0,
     )
