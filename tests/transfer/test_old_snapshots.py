@@ -7,18 +7,23 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from support.catalogs import TestFederation, a_layout, operation_id, put, tree_of
+from support.catalogs import TestFederation, a_layout, operation_id, put, put_film, tree_of
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores, holdings
+from collective.catalog.adopted_datastores import adopt_datastore
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.rollback_check import mend
+from collective.catalog.purge import purge
 from collective.catalog.recovery.new_epochs import open_epoch
+from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.chunks import encrypt_key_page, page_name
-from collective.core.errors import Conflict, NotFound, Unreachable
+from collective.chunks.index import ChunkIndex
+from collective.core.errors import Conflict, Misconfigured, NotFound, Unreachable
+from collective.health.rollback_status import missing_snapshot_findings
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.transfer.feeds.sync import EntryTaker
@@ -355,13 +360,17 @@ async def miss_a_snapshot(homes: Homes) -> tuple[bytes, bytes]:
     store = homes.create(b"/media")
     homes.grant(b"/media")
     old = homes.federation.saved_database("bob")
-    put(homes.alice, b"/media/later")
+    film = put_film(homes.alice, b"/media/film", [ALICE, BOB])
+    homes.federation.sync()
+    holdings.hold(homes.federation.catalogs["bob"].writer, store, [film])
+    homes.federation.sync()
     truncate.drop_entries(homes.alice.writer, store, homes.snapshot(store, BOB, ALICE))
     offer = offers.offer_for(homes.alice.writer, store, None)
     homes.catalog = homes.federation.restart("bob", old)
     with patch.object(homes, "_fetch", side_effect=NotFound("it is lost")), pytest.raises(NotFound):
         await homes.take(ALICE, offer)
     homes.catalog = homes.bob = homes.federation.restart("bob")
+    homes.federation.exchange("alice", "bob")
     return store, offer
 
 
@@ -370,3 +379,35 @@ async def test_a_snapshot_is_known_to_be_missing_until_it_arrives(homes: Homes) 
     assert lacks_snapshot(homes.bob.reader, store)
     await homes.take(ALICE, offer)
     assert not lacks_snapshot(homes.bob.reader, store)
+
+
+async def test_a_tree_that_lacks_its_snapshot_is_not_adopted(homes: Homes) -> None:
+    """It would hide the present tree at every home."""
+    store, _ = await miss_a_snapshot(homes)
+    remove_alice(homes)
+    with pytest.raises(Misconfigured, match="snapshot"):
+        list(adopt_datastore(homes.bob.writer, homes.bob.reader.store(store), b"/media", 0))
+
+
+async def test_unknown_chunks_stay_while_a_snapshot_is_missing_until_a_purge(homes: Homes) -> None:
+    """They may be the last copies of a removed member's files."""
+
+    def held_back_bytes() -> int:
+        chunks, found = ChunkIndex(), Unneeded()
+        chunks.add(b"c" * 32, 100)
+        list(find_unneeded(homes.bob.writer, chunks, set(), found, ()))
+        return found.held_back_bytes
+
+    await miss_a_snapshot(homes)
+    remove_alice(homes)
+    assert held_back_bytes() == 100
+    assert list(missing_snapshot_findings(homes.bob.reader))
+    list(purge(homes.bob.writer, ALICE, ()))
+    assert held_back_bytes() == 0
+    assert not list(missing_snapshot_findings(homes.bob.reader))
+
+
+async def test_copies_are_not_stated_as_lost_for_want_of_a_snapshot(homes: Homes) -> None:
+    await miss_a_snapshot(homes)
+    assert not homes.bob.writer.unverified_feeds()
+    assert homes.alice.database.column("SELECT held FROM stated_copies WHERE domain = ?", BOB) == [1]

@@ -18,6 +18,7 @@ from shlex import quote
 
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
 from collective.catalog.feeds import store_keys
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose
@@ -160,6 +161,11 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
         )
     if not reader.may_read_here(old.feed_id, now):
         raise Refused(f"{whose} never let you read {shown}", "a member that may read it can adopt it")
+    if lacks_snapshot(reader, old.feed_id):
+        raise Misconfigured(
+            f"{shown} is incomplete here: its snapshot has not arrived",
+            "start the homes that have copies, or adopt it at a home that shows all its files",
+        )
     feed = reader.feed(old.feed_id)
     if not old.readable or feed is None or feed.opened_seq < feed.head.seq:
         raise Misconfigured(f"not all of {shown} has arrived here yet", "try again when the other homes are connected")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence, Set
 
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import HeldHere, MissingCopy
 from collective.catalog.state.stores import SNAPSHOT_COPIES
@@ -122,6 +123,8 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
             hosts = writer.choose_hosts(store_id, store.replicas, store.hosts)
             if writer.own_domain not in hosts[: max(FIRST_HOSTS, store.replicas)]:
                 continue
+        if epoch != compared and not is_own and lacks_snapshot(writer.reader, store_id):
+            continue  # an adopter finds the copies of versions that are unknown here only by the earlier statements
         if is_own or writer.own_domain in store.hosts:
             with writer.database.change():
                 gained, lost = _unpublished(writer, store_id) if epoch != compared else ([], [])

@@ -35,7 +35,12 @@ from collective.health.history import HealthHistory
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
-from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
+from collective.health.rollback_status import (
+    missing_snapshot_findings,
+    returned_rights_findings,
+    unverified_document,
+    unverified_findings,
+)
 from collective.health.space import ReturningSpace, pledges_document, removed_member_notes
 from collective.health.store_safety import (
     StoreSafety,
@@ -114,6 +119,7 @@ class StatusService:
         silent_nodes = {domain: names for safety in stores for domain, names in safety.silent_nodes.items()}
         found = [  # the gravest first
             *unverified_findings(writer),
+            *missing_snapshot_findings(reader),
             *returned_rights_findings(reader, now),
             *self._node_findings(nodes),
             *self._store_findings(own_stores, peers),

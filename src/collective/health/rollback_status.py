@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from collective.catalog.feeds import rollback_check
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.missing_pages import pages_wanted
@@ -61,6 +62,22 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
             "forked-history",
             _feed_in_words(writer, feed_id),
         )
+
+
+def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
+    """Removed members' DataStores that are outdated or empty here."""
+    removed = reader.removed_members()
+    for store in reader.datastores():
+        if store.owner in removed and not store.is_deleted and lacks_snapshot(reader, store.feed_id):
+            name = f"{store.path.decode(errors='replace')}@{store.owner}"
+            yield Finding(
+                "warning",
+                f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",
+                "start the homes that have copies, or have a home that shows all its files type"
+                " `collective datastore adopt`; `collective federation purge` gives it up here",
+                "snapshot-missing",
+                name,
+            )
 
 
 def returned_rights_findings(reader: Reader, now: float) -> Iterator[Finding]:

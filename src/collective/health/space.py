@@ -76,7 +76,8 @@ class ReturningSpace:
                 "warning",
                 f"{format_size(held_back_bytes)} that no known file needs are kept for {owners}: lists of chunks of"
                 " their files are missing here, or changes that they lost are still to be returned to them",
-                "leave both homes running; if no home has the lists, their owner has to remove the files for good",
+                "leave both homes running; if no home has the lists, their owner has to remove the files for good."
+                " For a removed member: collective federation purge",
                 "space-held-back",
             )
         _, earlier = self._look()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import unanswered
@@ -36,6 +37,14 @@ def owners_lacking_entries(writer: FeedWriter) -> set[str]:
         writer.own_domain,
     )
     return {owner for (owner,) in rows}
+
+
+def owners_of_missing_snapshots(writer: FeedWriter) -> set[str]:
+    """Other members, purged ones apart, of whose versions this home may hold some without knowing them."""
+    reader, own = writer.reader, writer.own_domain
+    lacking = (store for store in reader.datastores() if lacks_snapshot(reader, store.feed_id))
+    owners = {store.owner for store in lacking if reader.may_follow(own, store, writer.clock.wall())}
+    return {owner for owner in owners if owner != own and not reader.is_purged(owner)}
 
 
 def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:

@@ -14,7 +14,8 @@ meanwhile tells the guard (transfer/nodes/chunk_guard).
 Every page of what this home wrote or says it holds must be here. One that is missing in an own DataStore stops the
 search. In another member's it was lost with a database, or that owner made the version up, and nothing here tells
 which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`). So it is for
-an owner who has not taken back its entries that were rolled back here: they may name any of its versions.
+an owner who has not taken back its entries that were rolled back here: they may name any of its versions. And so it
+is while the snapshot of a DataStore is missing here.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from collective.catalog.commit.preconditions import content_of
 from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
-from collective.catalog.retention.conditions import owners_lacking_entries
+from collective.catalog.retention.conditions import owners_lacking_entries, owners_of_missing_snapshots
 from collective.catalog.retention.surplus_copies import Version, holds, is_surplus_here
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ids_in_page
@@ -108,7 +109,7 @@ def find_unneeded(
         if not listed:
             unused = [name for name in (*layout.pages, *layout.key_pages) if name in pages]
             found.done.append((store_id, version_id, unused))
-    found.lacking_lists = owners_lacking_entries(writer)
+    found.lacking_lists = owners_lacking_entries(writer) | owners_of_missing_snapshots(writer)
     if search.lacking or found.lacking_lists:
         yield from search.hold_back(found)
 

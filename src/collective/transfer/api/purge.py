@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import adoptions_of
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.models import path_text
 from collective.catalog.purge import awaited_adopter, copies_here, purge, queued_changes
 from collective.core.address import member_identity, named_member
@@ -63,6 +64,8 @@ class PurgeService:
                 if any(one.adopts == store.feed_id and one.owner in removed for one in writer.reader.datastores()):
                     state = "its adopter was removed too, and files stay only where a later DataStore keeps them"
                 yield f"{path}: {state}; this home gives up its copies of {copies}{lost}"
+            if lacks_snapshot(writer.reader, store.feed_id):
+                yield f"{path}: it is incomplete here; copies that this home cannot count go too, and may be the last"
             if queued := queued_changes(writer, store):
                 yield (
                     f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"
