@@ -44,6 +44,7 @@ from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Ref
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import SILENT
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange, NewInode
+from collective.mount.changes.store_rules import StoreRules
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.mount.files.kernel_cache import Stale
 from collective.mount.journal.directory import JournalFolder
@@ -1804,3 +1805,16 @@ async def test_a_right_counts_as_soon_as_the_database_has_it(home: Home) -> None
         await create(mount, top(mount), b"early")
     await mount_of_bob(home)  # grants it
     await create(mount, top(mount), b"in time")
+
+
+@pytest.mark.parametrize("data", [b"three\n", bytes(2), b""], ids=["append", "append zeros", "fallocate"])
+async def test_growing_a_file_keeps_what_another_home_appends_during_the_call(home: Home, data: bytes) -> None:
+    mount, _ = await mount_of_bob(home)
+    put(home.coordinator.catalog, b"/media/log", b"one\n")
+    opened, log = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY | os.O_APPEND)
+    arrival = AsyncMock(side_effect=lambda *_: put(home.coordinator.catalog, b"/media/log", b"one\ntwo\n"))
+    with patch.object(StoreRules, "room", arrival):
+        await (mount.files.write(opened.handle, 4, data) if data else mount.files.preallocate(log.ino, 0, 0, 5))
+    mount.files.release(opened.handle)
+    await mount.settled()
+    assert stored(home, mount) == {b"log": b"one\ntwo\n" + data}

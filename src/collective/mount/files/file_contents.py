@@ -88,24 +88,28 @@ class FileContents:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
 
-    async def write(self, node: Node, offset: int, data: bytes) -> None:
-        """The data is in the journal when this returns. Raises: OSError (EFBIG, EDQUOT), Full."""
+    async def write(self, node: Node, offset: int, data: bytes, *, is_append: bool = False) -> None:
+        """The data is in the journal when this returns. The `offset` of an append is only for checking limits: another
+        home's content may arrive until the base is read. Raises: OSError (EFBIG, EDQUOT), Full."""
         end = offset + len(data)
         if not data:
             return
         await self._check_size(node, end)
         if _is_zeros(data) and self._has_zeros(node, offset, end):
-            await self._write_zeros(node, offset, end)
+            await self._room_for_zeros(node, offset, end)
+            file = self._begin(node)
+            self._extend(file, file.size_bytes + len(data) if is_append else end)
         else:
-            await self.write_back.write(self._begin(node), offset, data, self._wall_ns())
+            file = self._begin(node)
+            await self.write_back.write(file, file.size_bytes if is_append else offset, data, self._wall_ns())
 
     def _has_zeros(self, node: Node, start: int, end: int) -> bool:
         """Whether nothing is stored in [start, end)."""
         file = self._dirty.get(node.ino)
         return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
 
-    async def _write_zeros(self, node: Node, offset: int, end: int) -> None:
-        """Zeros where nothing is stored: kept as the file's size alone.
+    async def _room_for_zeros(self, node: Node, offset: int, end: int) -> None:
+        """Wait for room for zeros where nothing is stored, which are kept as the file's size alone.
 
         A program that reserves room writes one into each block where the mount has no call for it: the C library's
         posix_fallocate does, a million times for 4 GB. There must be room for the file's new size. Who leaves a gap
@@ -121,7 +125,9 @@ class FileContents:
         if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
             await self.write_back.room_at_nodes(more)
         await self._journal.room(0)
-        file = self._begin(node)
+
+    def _extend(self, file: DirtyFile, end: int) -> None:
+        """Add zeros up to `end`. The file may be longer already: its base can be newer than the caller's node."""
         self.write_back.truncate(file, max(file.size_bytes, end), self._wall_ns())
 
     async def truncate(self, node: Node, size_bytes: int) -> None:
@@ -151,7 +157,7 @@ class FileContents:
             reserved.reserve(node.ino, end, more())
         file = self._dirty.get(node.ino) or node
         if end > file.size_bytes and not keep_size:
-            self.write_back.truncate(self._begin(node), end, self._wall_ns())
+            self._extend(self._begin(node), end)
 
     def look_at_reserved(self) -> None:
         """Others may have removed or filled one of the files for which room is kept."""

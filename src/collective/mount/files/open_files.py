@@ -406,7 +406,7 @@ class OpenFiles:
                 opened.node = self.node_of_removed(opened.ino)
         if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
             offset = (dirty or opened.node).size_bytes
-        await self._written.write(opened.node, offset, data)
+        await self._written.write(opened.node, offset, data, is_append=bool(is_append))
         opened.seen = CHANGED_HERE
 
     async def drop_old_pages(self, opened: OpenInode) -> None:
