@@ -1818,3 +1818,12 @@ async def test_growing_a_file_keeps_what_another_home_appends_during_the_call(ho
     mount.files.release(opened.handle)
     await mount.settled()
     assert stored(home, mount) == {b"log": b"one\ntwo\n" + data}
+
+
+async def test_nothing_is_kept_of_a_folder_that_the_kernel_forgets_before_its_removal_is_sent(home: Home) -> None:
+    mount = await home.mount()
+    made = await mount.files.make(top(mount), b"folder", folder())
+    await mount.settled()
+    await mount.files.rmdir(top(mount), b"folder")
+    mount.files.forgotten([made.ino])
+    assert not mount.files.generations

@@ -216,8 +216,11 @@ class FileSystem:
         """The kernel dropped these inodes: no program has them open or as its working directory."""
         if self._removed_directories:
             for ino in inos:
-                if self._removed_directories.pop(ino, None) and self._view.place_of(ino) is None:
-                    del self.generations[ino]
+                if self._removed_directories.pop(ino, None):
+                    try:
+                        self._view.get(ino)  # if it is back, the kernel may know it by its new generation
+                    except CollectiveError:
+                        del self.generations[ino]
 
     def _listings_of(self, ino: int) -> list[DirectoryHandle]:
         return [listing for listing in self._listings.values() if listing.node.ino == ino]
