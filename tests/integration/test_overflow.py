@@ -94,3 +94,22 @@ def test_an_owner_without_storage_forwards_a_friends_files(federation: Federatio
     for name in ("early", "late"):
         alice.ok("get", f"/shared/{name}", tmp_path / f"got-{name}")
         assert (tmp_path / f"got-{name}").read_bytes() == (tmp_path / name).read_bytes()
+
+
+@pytest.mark.long
+def test_a_full_owner_forwards_a_friends_file(federation: Federation, tmp_path: Path) -> None:
+    """With more room it fetches the file, although the writer is gone by then."""
+    alice, bob, carol = federation.found("alice", storage="1MB"), federation.join("bob"), federation.join("carol")
+    for home in (alice, bob, carol):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/shared", "--replicas", "2")
+    alice.ok("datastore", "grant", "/shared", "read,write", "bob@media.collective")
+    (tmp_path / "film").write_bytes(os.urandom(2 * MIB))
+    wait_for(lambda: bob.run("put", tmp_path / "film", "/shared/film").code == 0, "bob's right to write")
+    wait_for(lambda: alice.status()["datastores"][0]["files_by_copies"] == {"2": 1}, "the copy at carol's", 90)
+    alice.ok("federation", "remove", "bob", "--now")
+    alice.stop()
+    alice.storage = "1GB"
+    alice.start()
+    wait_for(lambda: holders(alice, "/shared/film") == {"alice", "carol"}, "the copy at alice's", 90)

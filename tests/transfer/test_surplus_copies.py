@@ -233,6 +233,21 @@ async def test_what_a_silent_home_lacks_goes_at_once_to_one_that_answers(world: 
     assert not await again.tick(3.0)
 
 
+async def test_a_host_stands_in_while_a_lost_file_does_not_fit_at_its_owner(world: World) -> None:
+    world.ask_for(2)
+    await world.place()
+    lost, *_ = world.versions
+    holdings.lose(world.alice.writer, [(world.store, lost)])
+    for room_bytes, placed in ((5000, [ALICE, BOB]), (4999, [ALICE, BOB, CAROL]), (5000, [ALICE, BOB, CAROL])):
+        room = Mock(return_value=room_bytes)
+        again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB, CAROL], lambda: EVERYBODY, own_room_bytes=room)
+        await again.tick(0.0)
+        assert world.alice.reader.placed_members(world.store, lost) == placed
+    holdings.hold(world.alice.writer, world.store, [lost])
+    await world.place()
+    assert world.placed() == {(ALICE, BOB)}
+
+
 async def test_nobody_is_left_to_take_what_lies_at_homes_that_are_gone(world: World) -> None:
     again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB], frozenset, gone=lambda: frozenset({BOB, CAROL}))
     assert not await again.tick(0.0)

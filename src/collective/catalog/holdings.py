@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Sequence, Set
 
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
@@ -48,15 +49,17 @@ _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )
 # versions that are to be here (home ?1) and were lost: in own DataStores found among what is missing here, which is
-# little however many files left; in those of others, where all may still be to come, among what was stated as lost
+# little however many files left; in those of others, where all may still be to come, among what was stated as lost.
+# What a third home got while the owner had no room counts as lost at the owner: its writer may be gone by now.
 _LOST_HERE = (
     "(SELECT m.feed_id, m.version_id FROM datastores o CROSS JOIN missing_copies m ON m.domain = ?1"
-    " AND m.feed_id = o.feed_id WHERE o.owner = ?1 UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
+    " AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS (SELECT 1 FROM placements q CROSS JOIN stated_copies s"
+    " USING (feed_id, domain, version_id) WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id"
+    " AND s.held = (s.domain <> ?1)) UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
     " CROSS JOIN stated_copies g INDEXED BY stated_copies_lost"
     " ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1"
     " AND EXISTS (SELECT 1 FROM missing_copies WHERE domain = ?1 AND feed_id = o.feed_id)) l"  # none after a purge
-    " CROSS JOIN stated_copies s ON s.feed_id = l.feed_id AND s.domain = ?1 AND s.version_id = l.version_id"
-    " AND s.held = 0 CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
+    " CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
 )
 
@@ -236,15 +239,11 @@ def versions_stated_here(writer: FeedWriter, after: tuple[bytes, bytes], limit: 
 
 
 def versions_needing_pages(writer: FeedWriter, after: tuple[bytes, bytes], limit: int) -> list[tuple[bytes, bytes]]:
-    """As `versions_stated_here`, with those of `versions_lost`, and own files that only other homes hold: their owner
-    forwards them when a copy is lost."""
-    stated_as_owner = (
-        "EXISTS (SELECT 1 FROM datastores d CROSS JOIN stated_copies s USING (feed_id) WHERE d.feed_id = v.feed_id"
-        " AND d.owner = ?1 AND s.domain = ?1 AND s.version_id = v.version_id)"
-    )
-    here = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner}) AND {_KEPT_HERE}"
-    elsewhere = f"v.feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?1) AND NOT {PLACED_HERE}"
-    return _versions_where(writer, f"{here} OR {elsewhere}", after, limit)
+    """As `versions_stated_here`, with those of `versions_lost`, and all of own DataStores: their owner forwards what
+    only other homes hold."""
+    here = f"({STATED_HERE} OR v.writer = ?1) AND {_KEPT_HERE}"
+    owned = "v.feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?1)"
+    return _versions_where(writer, f"{here} OR {owned}", after, limit)
 
 
 def _versions_where(
@@ -318,7 +317,8 @@ def members_lacking_copies(writer: FeedWriter) -> list[str]:
 _TO_SEND = (
     "SELECT m.number, v.feed_id, v.version_id FROM missing_copies m INDEXED BY missing_copies_in_order"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
-    f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
+    f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1"
+    f" AND (v.size_bytes > ?3 OR NOT {PLACED_HERE})"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
     f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq < v.seq OR {LIVE})"
     " AND ?1 IN (d.owner, v.writer) AND (d.owner = ?1 OR m.domain = d.owner)"
@@ -326,20 +326,27 @@ _TO_SEND = (
 
 
 def missing_copies(
-    writer: FeedWriter, member: str, after: int, limit: int, least_bytes: int = 0, most_bytes: int | None = None
+    writer: FeedWriter,
+    member: str,
+    after: int,
+    limit: int,
+    least_bytes: int = 0,
+    most_bytes: int | None = None,
+    room_bytes: float = math.inf,
 ) -> tuple[list[MissingCopy], int]:
     """What this home has to send to a member, past a number in its list, of versions in a range of sizes; and up to
     which number it looked.
 
-    Of own DataStores what is whole here, or is not to be here and lies at others; of what this home wrote into another
-    member's, to the owner, who sends it on.
+    Of own DataStores what is whole here, and what lies at others and is not to be here or is larger than `room_bytes`;
+    of what this home wrote into another member's, to the owner, who sends it on.
     """
     ((last,),) = writer.database.rows("SELECT coalesce(max(number), 0) FROM missing_copies WHERE domain = ?", member)
     rows = writer.database.rows(
-        f"{_TO_SEND} AND m.number > ?3 AND m.number <= ?4 AND v.size_bytes >= ?5 AND (?6 IS NULL OR v.size_bytes <= ?6)"
-        " ORDER BY m.number LIMIT ?7",
+        f"{_TO_SEND} AND m.number > ?4 AND m.number <= ?5 AND v.size_bytes >= ?6 AND (?7 IS NULL OR v.size_bytes <= ?7)"
+        " ORDER BY m.number LIMIT ?8",
         writer.own_domain,
         member,
+        room_bytes,
         after,
         last,
         least_bytes,
@@ -350,12 +357,15 @@ def missing_copies(
     return found, found[-1].number if len(found) == limit else max(after, last)
 
 
-def missing_copies_numbered(writer: FeedWriter, member: str, numbers: Sequence[int]) -> list[MissingCopy]:
+def missing_copies_numbered(
+    writer: FeedWriter, member: str, numbers: Sequence[int], room_bytes: float = math.inf
+) -> list[MissingCopy]:
     """Those of a member's list with these numbers that are still to be sent, in order."""
     rows = writer.database.rows(
-        f"{_TO_SEND} AND m.number IN (SELECT value FROM json_each(?3)) ORDER BY m.number",
+        f"{_TO_SEND} AND m.number IN (SELECT value FROM json_each(?4)) ORDER BY m.number",
         writer.own_domain,
         member,
+        room_bytes,
         json.dumps(list(numbers)),
     )
     return [MissingCopy(*row) for row in rows]

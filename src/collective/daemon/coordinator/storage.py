@@ -70,6 +70,7 @@ class Storage:
             self.chunk_repair.check_soon,
             present,
             context.copy_waiters,
+            nodes.room_if_full,
         )
         unconfirmed = partial(unconfirmed_members, catalog, coordinators, present, self.chunk_repair.has_compared)
         self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain, unconfirmed)

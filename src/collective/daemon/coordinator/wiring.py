@@ -207,6 +207,7 @@ class CoordinatorServices:
             storage.overflow.leaving,
             context.peer_directory.away,
             storage.copies.refusing,
+            context.nodes.room_if_full,
         )
         return Maintenance(context, storage.relay.policy, placement)
 

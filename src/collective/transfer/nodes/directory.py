@@ -22,7 +22,7 @@ from collective.chunks.index import CHUNK_ROW
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
-from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, TAG_BYTES, segment_count
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
 from collective.core.tasks import is_set_within
@@ -139,6 +139,7 @@ class NodeDirectory:
         self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
+        self._refused_bytes = 0  # what did not fit last
         self._refreshing: asyncio.Task[None] | None = None
         self.policy_epoch = 0  # of the tickets that nodes still take
         self.untrusted = lane_pb2.Untrusted()  # whose connections nodes close
@@ -206,7 +207,6 @@ class NodeDirectory:
         candidates = await self._candidates()
         ranked = rank_nodes(key, needed_bytes + self.promised_bytes(), 0, candidates)
         if not ranked:
-            self.when_full(needed_bytes)
             free = max(candidate.free_bytes for candidate in candidates) - self.promised_bytes()
             raise self._full(needed_bytes, free)
         return self._nodes[ranked[0]]
@@ -225,12 +225,20 @@ class NodeDirectory:
         statuses = (self._nodes[candidate.name].room for candidate in candidates)
         free = free_together(filter(None, statuses)) - self.promised_bytes()
         if needed_bytes and needed_bytes > free:
-            self.when_full(needed_bytes)
             raise self._full(needed_bytes, free)
         fitting = rank_nodes(key, needed_bytes, strategy, candidates)
         return [self._nodes[name] for name in dict.fromkeys([*fitting, *rank_nodes(key, 0, strategy, candidates)])]
 
+    def room_if_full(self) -> float:
+        """The plain bytes that a node still takes, while what was refused last fits on none; else infinity."""
+        free = max((node.room.free_bytes for node in self.all() if node.room), default=0)
+        free = max(0, free - self.promised_bytes())
+        return free - TAG_BYTES * segment_count(free) if free < self._refused_bytes else math.inf
+
     def _full(self, needed_bytes: int, free_bytes: int) -> Full:
+        """Note that so much does not fit; the error for it."""
+        self._refused_bytes = needed_bytes
+        self.when_full(needed_bytes)
         reserves = [node.status.reserve_bytes for node in self._nodes.values() if node.status is not None]
         stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
         return Full(

@@ -1,7 +1,7 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 
 `ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
-home gave its own copy up (`--overflow`) and may have no room for it, or has no storage at all. It sends the same way
+home gave its own copy up (`--overflow`), has no room for one, or has no storage at all. It sends the same way
 what lies on an own node that cannot reach that home.
 """
 
@@ -12,6 +12,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
+from collective.catalog.holdings import is_missing_here
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
@@ -106,9 +107,10 @@ class Elsewhere:
             yield size
 
     def may_send(self, version: Version, member: str) -> bool:
-        """Whether a version that is not to be here can be had for a member from another home."""
-        placed = self.catalog.reader.placed_members(*version)
-        return self.catalog.own_domain not in placed and bool({*self.holders(version)} - {member})
+        """Whether a version that does not count as held here can be had for a member from another home."""
+        is_placed = self.catalog.own_domain in self.catalog.reader.placed_members(*version)
+        is_expected = is_placed and not is_missing_here(self.catalog.writer, version)
+        return not is_expected and bool({*self.holders(version)} - {member})
 
     async def send(
         self,

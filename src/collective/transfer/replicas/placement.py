@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,7 @@ from collective.catalog.hosted import free_for_others, offered_by
 from collective.catalog.proofs import failed_members, missed_members, place_anew
 from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.queries.reader import Reader
-from collective.catalog.retention.surplus_copies import members_to_keep
+from collective.catalog.retention.surplus_copies import Version, members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import CandidateMember, PlacementInput, place_members, rank_hosts
 from collective.core.backoff import Backoff
@@ -131,7 +132,7 @@ class PlacementRetry:
     A member that is `gone` keeps what is placed on it, and another one gets a copy too. When it is back there is a copy
     too many, which is its own: who is away every weekend costs one transfer, and no file was on too few homes. What a
     member lacks that takes nothing now, since it does not answer or its disk is missing or full, goes to another in its
-    place; so does what it could not show.
+    place; so does what it could not show. The writer and this home keep their places then, and another gets a copy too.
 
     It goes through all of them, in portions: those that no home has room for hold up no other.
     """
@@ -145,6 +146,7 @@ class PlacementRetry:
     leaving: Container[bytes] = ()  # versions that are on one member more until they left this home
     silent: Set[str] = frozenset()  # members that gossip counts as dead now
     refusing: Callable[[], Set[str]] = frozenset  # members that take no copies, whatever their records say
+    own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions cannot come here now
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _full: Set[str] = frozenset()  # members that take nothing now
@@ -159,6 +161,8 @@ class PlacementRetry:
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
         gone, self._full = frozenset(self.gone()), members_without_room(self.catalog.reader)
+        if self.own_room_bytes() < math.inf:
+            self._full |= {self.catalog.own_domain}
         self._stalled = frozenset(self.silent | self.refusing())
         defined = self.catalog.reader.counters().joined, gone, self._full, self._stalled
         if not self._left:
@@ -196,6 +200,13 @@ class PlacementRetry:
         hosts = set(store.hosts)
         return self._stalled if len(hosts) >= store.replicas and hosts - self.silent - self._full else frozenset()
 
+    def _blocked(self, version: Version, size_bytes: int, placed: Sequence[str]) -> set[str]:
+        """Those of the `placed` members that lack a version and cannot take it now."""
+        blocked = {*placed} & (self._full | self._stalled)
+        if size_bytes <= self.own_room_bytes():
+            blocked.discard(self.catalog.own_domain)
+        return blocked and blocked - {*self.catalog.reader.holders(*version)}
+
     def _place(self, store_id: bytes, short: Sequence[tuple[bytes, int, list[str]]]) -> bool:
         if self.catalog.writer.is_unverified(store_id):
             return False  # nothing is signed there now
@@ -210,12 +221,11 @@ class PlacementRetry:
             author = writer = next(iter(self.catalog.reader.layout(store_id, version_id).members), "")
             if author not in standing and author != self.catalog.own_domain:  # whose copies may have left this home
                 author = standing[0] if standing else ""
-            idle = missed_members(self.catalog.writer, (store_id, version_id))
-            if full := (self._full | stalled) & {*standing}:
-                idle |= full - {*self.catalog.reader.holders(store_id, version_id)}
-            idle -= {author, self.catalog.own_domain}  # its writer and this home stay, whatever they have
-            there = [one for one in standing if one not in gone and one not in idle]
-            away = [one for one in standing if one in gone and one not in idle]
+            blocked = self._blocked((store_id, version_id), size_bytes, standing)
+            idle = missed_members(self.catalog.writer, (store_id, version_id)) | blocked
+            idle -= {author, own}  # its writer and this home stay, whatever they have
+            away = [one for one in standing if (one in gone or one in blocked) and one not in idle]
+            there = [one for one in standing if one not in away and one not in idle]
             if len(there) > replicas:
                 if not is_compared or version_id in self.leaving:
                     continue

@@ -146,6 +146,7 @@ class ReplicaSender:
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now
     awaited: asyncio.Event = field(default_factory=asyncio.Event)  # set while a program waits for a second copy
+    own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions are forwarded, not waited for
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _workers: dict[tuple[str, bool], _Worker] = field(default_factory=dict)  # by member, and whether of small ones
@@ -263,7 +264,7 @@ class ReplicaSender:
         if worker.retries >= RETRIES_IN_A_ROW and (found := self._following(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
-            found = missing_copies_numbered(self.catalog.writer, worker.member, due)
+            found = missing_copies_numbered(self.catalog.writer, worker.member, due, self.own_room_bytes())
             for number in set(due) - {missing.number for missing in found}:
                 worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
             if found:
@@ -277,7 +278,13 @@ class ReplicaSender:
         least, greatest = (0, SMALL_BYTES) if worker.small else (SMALL_BYTES + 1, None)
         while True:
             found, worker.after = holdings.missing_copies(
-                self.catalog.writer, worker.member, worker.after, worker.per_round, least, greatest
+                self.catalog.writer,
+                worker.member,
+                worker.after,
+                worker.per_round,
+                least,
+                greatest,
+                self.own_room_bytes(),
             )
             new = [missing for missing in found if missing.number not in worker.pauses]
             if new or not found:
