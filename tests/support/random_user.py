@@ -170,7 +170,9 @@ class User:
             if self._held and os.fstat(self._held[0].fileno()).st_nlink:
                 assert len(contents) == 1, [labels_in(content) for content in contents]
                 list(map(Path.exists, self.top.rglob("*")))  # a refused removal is undone once the name is looked up
-                self.saved.add(self._append_held())
+                label = self._append_held()
+                if os.fstat(self._held[0].fileno()).st_nlink:  # a write makes the kernel ask the mount again
+                    self.saved.add(label)
         finally:
             self.drop_held()
 
