@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -23,7 +24,7 @@ from collective.daemon.home import Home as HomeFiles
 from collective.health.component_findings import node_findings
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
-from collective.transfer.nodes import service
+from collective.transfer.nodes import directory, service
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
@@ -111,6 +112,21 @@ async def fill(node: RunningNode, count: int) -> dict[bytes, Path]:
         await node.store.put(chunk.id, chunk.encrypted)
         files[chunk.id] = node.folder / "chunks" / chunk.id.hex()[:2] / f"{chunk.id.hex()}-{len(chunk.encrypted)}"
     return dict(sorted(files.items()))
+
+
+async def test_room_is_limited_after_a_refusal_or_a_lasting_outage(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restart of the nodes must not have other homes stand in for this one."""
+    await home.nodes.refresh()
+    assert home.nodes.room_if_full() == math.inf
+    with pytest.raises(Full):
+        await home.nodes.for_writing(b"key", 1 << 50)
+    assert 0 < home.nodes.room_if_full() < 1 << 50
+    for node in (home.first, home.second):
+        await node.stop()
+    await home.nodes.refresh()
+    assert home.nodes.room_if_full() == math.inf
+    monkeypatch.setattr(directory, "UNWRITABLE_SECONDS", 0.0)
+    assert home.nodes.room_if_full() == 0
 
 
 def make_read_only(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

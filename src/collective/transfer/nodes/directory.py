@@ -38,6 +38,7 @@ HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
 CHUNKS_PER_CALL = 8192
 DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
+UNWRITABLE_SECONDS = 60.0  # without a node that can be written to; longer than a restart
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 
 
@@ -139,6 +140,7 @@ class NodeDirectory:
         self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
+        self._unwritable_since = math.inf
         self._refused_bytes = 0  # what did not fit last
         self._refreshing: asyncio.Task[None] | None = None
         self.policy_epoch = 0  # of the tickets that nodes still take
@@ -230,9 +232,11 @@ class NodeDirectory:
         return [self._nodes[name] for name in dict.fromkeys([*fitting, *rank_nodes(key, 0, strategy, candidates)])]
 
     def room_if_full(self) -> float:
-        """The plain bytes that a node still takes, while what was refused last fits on none; else infinity."""
-        free = max((node.room.free_bytes for node in self.all() if node.room), default=0)
-        free = max(0, free - self.promised_bytes())
+        """The plain bytes that a node still takes, while what was refused last fits on none; 0 when none could be
+        written to for a while; else infinity."""
+        if not (rooms := [room.free_bytes for node in self.all() if (room := node.room)]):
+            return 0 if self._refreshed - self._unwritable_since >= UNWRITABLE_SECONDS else math.inf
+        free = max(0, max(rooms) - self.promised_bytes())
         return free - TAG_BYTES * segment_count(free) if free < self._refused_bytes else math.inf
 
     def _full(self, needed_bytes: int, free_bytes: int) -> Full:
@@ -374,6 +378,8 @@ class NodeDirectory:
         asked = asyncio.get_running_loop().time()
         await asyncio.gather(*map(self._refresh_one, self.all()))  # one that hangs holds up no other's news
         self._refreshed = asked
+        is_writable = any(node.room for node in self.all())
+        self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)
 
     async def _refresh_one(self, node: NodeRecord) -> None:
         try:

@@ -98,6 +98,7 @@ class _Worker:
     small: bool  # whether it sends the small versions
     after: int = 0
     begun_at: float = 0.0
+    own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
     logged_at: float = 0.0
     bytes_per_second: float = FIRST_BYTES_PER_SECOND  # of its last push
     relays_until: dict[str, float] = field(default_factory=dict)  # by own node
@@ -187,6 +188,7 @@ class ReplicaSender:
         """Go on in a member's list to its end."""
         member, small = worker.member, worker.small
         try:
+            worker.own_room_bytes = self.own_room_bytes()
             worker.restart_if_due(self.catalog.clock.monotonic())
             rounds = [self._send_rounds(worker) for _ in range(ROUNDS_AT_ONCE if small else 1)]
             # one that fails cancels no other: what that has taken from the list is not forgotten
@@ -264,7 +266,7 @@ class ReplicaSender:
         if worker.retries >= RETRIES_IN_A_ROW and (found := self._following(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
-            found = missing_copies_numbered(self.catalog.writer, worker.member, due, self.own_room_bytes())
+            found = missing_copies_numbered(self.catalog.writer, worker.member, due, worker.own_room_bytes)
             for number in set(due) - {missing.number for missing in found}:
                 worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
             if found:
@@ -284,7 +286,7 @@ class ReplicaSender:
                 worker.per_round,
                 least,
                 greatest,
-                self.own_room_bytes(),
+                worker.own_room_bytes,
             )
             new = [missing for missing in found if missing.number not in worker.pauses]
             if new or not found:
@@ -400,11 +402,12 @@ class ReplicaSender:
         return refused
 
     async def _holding(self, store_id: bytes, chunks: Chunks) -> dict[bytes, NodeRecord]:
-        """Where chunks lie, of the nodes that answer. Raises: Unreachable (none does, or one just fell silent)."""
+        """Where chunks lie, of the nodes that answer. Raises: Unreachable (they just fell silent)."""
         try:
             return await self.nodes.holding(store_id, chunks)
         except Unreachable:
-            if not (answering := [node for node in self.nodes.all() if node.status is not None]):
+            answering = [node for node in self.nodes.all() if node.status is not None]
+            if not answering and self.own_room_bytes():  # else what others hold is forwarded meanwhile
                 raise
         return {id_: node for node in answering for id_ in await self.nodes.present_on(node, store_id, chunks)}
 
