@@ -138,6 +138,8 @@ class User:
         old = (self.model / path if self.model and (self.model / path).exists() else source).stat()
         if old.st_nlink > 1 or old.st_mode != source.stat().st_mode:
             put = ()  # it would part the hard links, and set the mode
+        if self.model and self._held and os.path.samestat(old, os.fstat(self._held[0].fileno())):
+            put = ()  # what was written while the file is open would become a conflict copy
         self._do(f"{kind} {path} {label.decode()} {len(content)}", write, *put)
         self.saved.add(label)
 
