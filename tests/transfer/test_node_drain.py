@@ -129,6 +129,16 @@ async def test_room_is_limited_after_a_refusal_or_a_lasting_outage(home: Home, m
     assert home.nodes.room_if_full() == 0
 
 
+async def test_a_refusal_names_the_node_that_is_being_emptied(home: Home) -> None:
+    home.drain.begin("node-01")
+    await home.second.stop()
+    with pytest.raises(Unreachable, match="not counting node-01"):
+        await home.nodes.for_writing(b"key", 1)
+    await home.nodes.withdraw(f"node-02@{OWN}")
+    with pytest.raises(Full, match="not counting node-01"):
+        await home.nodes.for_writing(b"key", 1)
+
+
 def make_read_only(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing below a folder can be renamed, or opened for writing."""
     real_open, real_rename = Path.open, Path.rename

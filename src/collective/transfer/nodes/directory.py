@@ -246,10 +246,15 @@ class NodeDirectory:
         reserves = [node.status.reserve_bytes for node in self._nodes.values() if node.status is not None]
         stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
         return Full(
-            f"the storage of this home is full: {format_shortfall(needed_bytes, free_bytes)}",
+            f"the storage of this home is full{self._except_draining()}: {format_shortfall(needed_bytes, free_bytes)}",
             f"free what was removed (`collective trash empty`), make room on its disk{stays}, raise --storage, add a"
             " node, or let old files move to other homes within minutes (`collective datastore set PATH --overflow`)",
         )
+
+    def _except_draining(self) -> str:
+        """For errors: a node that is being emptied may well answer and have room."""
+        names = ", ".join(sorted(address.partition("@")[0] for address in self.draining))
+        return names and f", not counting {names} (being emptied)"
 
     async def _candidates(self) -> list[CandidateNode]:
         """Our nodes as they are now, one of them alive. Raises: Unreachable."""
@@ -282,8 +287,11 @@ class NodeDirectory:
             for node in self._nodes.values():
                 if node.trouble[0]:
                     raise Unreachable(*node.trouble).local()
-            start = "it is started again by itself" if self.starting_log else "if it does not run, start it"
-            raise Unreachable("no storage node of this home answers", f"look at its log; {start}")
+            is_restarted = self.starting_log and self.carried[0] not in self.draining
+            start = "it is started again by itself" if is_restarted else "if it does not run, start it"
+            raise Unreachable(
+                f"no storage node of this home answers{self._except_draining()}", f"look at its log; {start}"
+            )
         return candidates
 
     async def holding(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
