@@ -1827,3 +1827,19 @@ async def test_nothing_is_kept_of_a_folder_that_the_kernel_forgets_before_its_re
     await mount.files.rmdir(top(mount), b"folder")
     mount.files.forgotten([made.ino])
     assert not mount.files.generations
+
+
+async def test_a_save_is_kept_under_a_name_that_another_home_gave_to_a_removed_open_file(home: Home) -> None:
+    (mount, committer), alices = await mount_of_bob(home), await home.mount()
+    draft = await create(alices, top(alices), b"draft", b"one\n")
+    await alices.settled()
+    held = await mount.files.open(draft.ino, os.O_RDONLY)
+    committer.owner_away = True
+    await mount.files.unlink(top(mount), b"draft")
+    await alices.files.link(draft.ino, top(alices), b"log")
+    await alices.settled()
+    await create(mount, top(mount), b"log", b"two\n", os.O_APPEND)
+    mount.files.release(held.handle)
+    committer.owner_away = False
+    await mount.settled()
+    assert stored(home, alices) == {b"log": b"one\ntwo\n"}

@@ -195,6 +195,10 @@ class JoinedTree:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
         return self._ask(ino, lambda tree: tree.place_of(ino))
 
+    def places_of(self, ino: int) -> Sequence[tuple[int, bytes]]:
+        """As `place_of`, all of them; of those that queued changes give, only the last."""
+        return self._ask(ino, lambda tree: tree.places_of(ino))
+
     def parent(self, ino: int) -> int:
         """The folder of the joined tree in which an inode stands, by one of its names. Raises: NotFound."""
         place = self.place_of(ino)

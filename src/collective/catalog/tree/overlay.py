@@ -215,8 +215,7 @@ class Overlay:
 
     def standing_again(self, ino: int) -> Node | None:
         """An inode that was removed here, when the base came to give it a name that was not removed here."""
-        place = self.base.place_of(ino)
-        if place is None or self.overrides_name(*place):
+        if not self.places_of(ino):
             return None
         try:
             return self.base.get(ino)
@@ -314,6 +313,12 @@ class Overlay:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
         given = self.places.get(ino)
         return (given.parent, given.name) if given is not None else self.base.place_of(ino)
+
+    def places_of(self, ino: int) -> Sequence[tuple[int, bytes]]:
+        """The base's places of an inode that were not changed here, and the last one that was given here."""
+        places = [place for place in self.base.places_of(ino) if not self.overrides_name(*place)]
+        given = self.places.get(ino)
+        return places if given is None else [*places, (given.parent, given.name)]
 
 
 class StoreState:

@@ -53,6 +53,7 @@ class LeasedNames:
         self.content = names.content
         self.xattrs = names.xattrs
         self.place_of = names.place_of
+        self.places_of = names.places_of
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound."""
