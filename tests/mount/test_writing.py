@@ -1843,3 +1843,18 @@ async def test_a_save_is_kept_under_a_name_that_another_home_gave_to_a_removed_o
     committer.owner_away = False
     await mount.settled()
     assert stored(home, alices) == {b"log": b"one\ntwo\n"}
+
+
+async def test_a_write_to_a_removed_file_outlasts_the_lookup_that_finds_it_again(home: Home) -> None:
+    mount, _ = await mount_of_bob(home)
+    put(home.coordinator.catalog, b"/media/log", b"one")
+    held, _ = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY)
+    await mount.files.unlink(top(mount), b"log")
+    await mount.files.write(held.handle, 0, b"scratch")
+    put(home.coordinator.catalog, b"/media/log", b"two")
+    await mount.settled()
+    with patch.object(mount.writing.journal, "room", AsyncMock(side_effect=lambda _: names_in(mount, top(mount)))):
+        await mount.files.write(held.handle, 0, b"scratch")
+    mount.files.release(held.handle)
+    await mount.settled()
+    assert stored(home, mount) == {b"log": b"two"}

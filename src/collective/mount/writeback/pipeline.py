@@ -217,6 +217,8 @@ class WriteBack:
         finally:
             file.busy -= 1
             self._contents.changed(file, seq)
+        if file.unowned:  # nothing of it is sent, and it may have been discarded meanwhile
+            return
         self.dirty.touch(file, self._clock.monotonic())
         if file.for_recovery:
             return
