@@ -1858,3 +1858,35 @@ async def test_a_write_to_a_removed_file_outlasts_the_lookup_that_finds_it_again
     mount.files.release(held.handle)
     await mount.settled()
     assert stored(home, mount) == {b"log": b"two"}
+
+
+@pytest.mark.parametrize("is_saved_by_owner", [True, False])
+@pytest.mark.parametrize("by_rename", [True, False])
+@pytest.mark.parametrize("stage", ["open", "uploading", "uploaded"])
+async def test_removing_a_changed_file_spares_only_a_save_that_was_not_seen(
+    home: Home, stage: str, by_rename: bool, is_saved_by_owner: bool
+) -> None:
+    mount, committer = await mount_of_bob(home)
+    put(home.coordinator.catalog, b"/media/log", b"one")
+    await create(mount, top(mount), b"tmp", b"his")
+    opened, log = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY)
+    await mount.files.write(opened.handle, 0, LOG)
+    with patch.object(committer, "submit", side_effect=Unreachable("busy")):
+        if stage != "open":
+            mount.files.release(opened.handle)
+        if stage == "uploaded":
+            await until(lambda: home.coordinator.uploads)
+        await mount.files.set_attributes(log.ino, AttributeChange(mode=0o600))
+        if by_rename:
+            await mount.files.rename((top(mount), b"tmp"), (top(mount), b"log"), 0)
+        else:
+            await mount.files.unlink(top(mount), b"log")
+        if is_saved_by_owner:
+            put(home.coordinator.catalog, b"/media/log", b"hers")
+    await mount.settled()
+    found = stored(home, mount)
+    if is_saved_by_owner:
+        assert found.get(b"log") == b"hers"
+        assert b"his" in found.values()
+    else:
+        assert found == {b"log" if by_rename else b"tmp": b"his"}

@@ -167,9 +167,10 @@ class TreeChanges:
             self._expect_seen(store, removed, operation)
             return operation, of_directory
 
-        await self._commits.commit(store, leased, plan, is_removal=True)
+        done = await self._commits.commit(store, leased, plan, is_removal=True)
+        assert done is not None
         self._leases.removed(key, name)
-        self._lost_name(removed)
+        self._lost_name(removed, done)
         return removed
 
     async def rename(self, old: tuple[int, bytes], new: tuple[int, bytes], flags: int) -> Node | None:
@@ -233,7 +234,7 @@ class TreeChanges:
         self._leases.added(keys[1], new[1])
         if replaced is None:
             return None
-        self._lost_name(replaced)
+        self._lost_name(replaced, done)
         return replaced
 
     async def refresh_names(self, directory_ino: int) -> None:
@@ -339,10 +340,11 @@ class TreeChanges:
         if node.link_count == 1 and self._files.is_open(node.ino):
             self._view.overlay.keep(node.ino)
 
-    def _lost_name(self, node: Node) -> None:
+    def _lost_name(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
         """`node` as it was before."""
         if node.link_count == 1 and not stat.S_ISDIR(node.mode):
-            self._write_back.removed(node.ino, is_open=self._files.is_open(node.ino))
+            is_open = self._files.is_open(node.ino)
+            self._write_back.removed(node.ino, is_open=is_open, cancels_upload=bool(operation.expectations))
 
     async def _lease_replaced(self, store: DataStore, old: tuple[int, bytes], new: tuple[int, bytes]) -> None:
         """A rename that waits for an upload expects the content that it replaces. The lease on that content brings in
@@ -358,8 +360,12 @@ class TreeChanges:
     ) -> None:
         """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
         and to an operation that `may_be_late`: sent after its leases were given up."""
-        may_be_late = may_be_late or store.owner != self._author.domain
-        if may_be_late and (content := self._view.content_lost_with(lost)) is not None:
+        is_foreign = store.owner != self._author.domain
+        if not (is_foreign or may_be_late) or not stat.S_ISREG(lost.mode) or lost.link_count != 1:
+            return
+        if (file := self._write_back.dirty.get(lost.ino)) is None:
+            expect_content(operation, lost.number, self._view.content(lost).to_content())
+        elif is_foreign and (content := self._write_back.content_at_removal(file)) is not None:
             expect_content(operation, lost.number, content)
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:

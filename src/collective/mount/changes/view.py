@@ -315,12 +315,6 @@ class TreeView:
             return self.store(store_id).strategy == feed_pb2.MEDIA
         return False
 
-    def content_lost_with(self, node: Node) -> feed_pb2.Content | None:
-        """What goes with the name of a file that has no other; None also while the library does not have it."""
-        if not stat.S_ISREG(node.mode) or node.link_count != 1 or self._dirty.get(node.ino) is not None:
-            return None
-        return self.overlay.content(node).to_content()
-
     def amend(self, node: Node, asked: AttributeChange, time_ns: int) -> None:
         """Change the attributes of an open file without a name: no other process will ever see them."""
         given = {"mtime_ns": asked.mtime_ns, "atime_ns": asked.atime_ns, "uid": asked.uid, "gid": asked.gid}

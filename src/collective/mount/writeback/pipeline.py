@@ -310,10 +310,26 @@ class WriteBack:
         if not file.writers and file.unsent_since < math.inf:
             self._contents.ask(file, last=True)
 
-    def removed(self, ino: int, *, is_open: bool) -> None:
-        """The file's last name is gone."""
+    def content_at_removal(self, file: DirtyFile) -> feed_pb2.Content | None:
+        """What the library will have from this mount if the file is removed now and its upload is cancelled. None of
+        a new file, and where the upload should finish: others could find the file empty or incomplete."""
+        if self.is_new(file.store_id, file.ino & NUMBER_MASK):
+            return None
+        content, is_complete = file.base.to_content(), not file.provisional
+        for flush in self._contents.flushes_of(file.ino):
+            if flush.item.change is not None and flush.item.refusal is None:
+                content, is_complete = flush.content, flush.is_final
+            elif flush.item.ticket < flush.queue.schedule.last and not (is_complete and content.size_bytes):
+                return None
+        return content
+
+    def removed(self, ino: int, *, is_open: bool, cancels_upload: bool = False) -> None:
+        """The file's last name is gone. `cancels_upload`: the removal expects the `content_at_removal`."""
         self.dirty.need.reserved.release(ino)
         (self.orphan if is_open else self.forget)(ino)
+        if cancels_upload and (file := self.dirty.get(ino)) is not None and file in self._removed:
+            _, drop = self._removed.pop(file)
+            drop(file)
 
     def orphan(self, ino: int) -> None:
         """The last name went while the file is open: what is not sent is dropped, but all of it stays readable
