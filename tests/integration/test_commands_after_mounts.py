@@ -122,3 +122,15 @@ def test_datastore_delete_takes_unsent_names_along(alice: Home, media: Path) -> 
         (media / "new").mkdir()
         deletion = waiting(alice, "datastore", "delete", "-r", "/media")
     assert "its files are kept" in deletion.communicate()[1]
+
+
+def test_put_replaces_a_file_that_a_mount_is_still_uploading(alice: Home, media: Path, tmp_path: Path) -> None:
+    (tmp_path / "films").mkdir()
+    (tmp_path / "films/film").write_bytes(b"later")
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
+        put = waiting(alice, "put", tmp_path / "films", "/media")
+    errors = put.communicate()[1]
+    assert not put.returncode, errors
+    alice.ok("get", "/media", tmp_path / "got")
+    assert {one.name: one.read_bytes() for one in (tmp_path / "got").iterdir()} == {"film": b"later"}

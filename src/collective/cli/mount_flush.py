@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from collective.cli.calls import LARGE_CHANGE_SECONDS
 from collective.cli.printing import note
@@ -22,7 +23,12 @@ def flush_mounts(home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: b
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
     lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, these get only
     a few seconds."""
-    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads)
+    return flush_paths(home, [path], owner, awaits_uploads=awaits_uploads)
+
+
+def flush_paths(home: HomeFolder, paths: Sequence[bytes], owner: str, *, awaits_uploads: bool = True) -> str:
+    """As `flush_mounts`, for several paths in one call."""
+    request = control_pb2.FlushMountsRequest(paths=paths, owner=owner, recursive=True, awaits_uploads=awaits_uploads)
 
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:
