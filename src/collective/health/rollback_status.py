@@ -75,7 +75,7 @@ def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
                 f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",
                 "start the homes that have copies, or have a home that shows all its files type"
                 " `collective datastore adopt`; `collective federation purge` gives it up here",
-                "snapshot-missing",
+                "datastore-incomplete",
                 name,
             )
 
