@@ -12,7 +12,7 @@ from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
-from collective.catalog.retention.pins import pin
+from collective.catalog.retention.pins import pin, unpin
 from collective.catalog.retention.popular import popular_files
 from collective.chunks import page_name
 from collective.core.errors import Unreachable
@@ -188,4 +188,19 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     holdings.hold(bob.writer, store, [other])  # so as many are lost as before
     await kept.tick(3.0)
     assert bob.own_domain in bob.reader.holders(store, version)
+    federation.close()
+
+
+async def test_unpinning_ends_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    put_versions(alice, store, 3, [alice.own_domain])
+    federation.sync()
+    pin(bob.writer, media := bob.reader.tree.resolve(b"/media", alice.own_domain))
+    monkeypatch.setattr(kept_copies, "TOGETHER_FILES", 1)
+    fetch = AsyncMock(side_effect=lambda *_: unpin(bob.writer, media))
+    await KeptCopies(bob, Mock(fetch=fetch, received_bytes=0), AsyncMock()).tick(1.0)
+    assert fetch.call_count == 1
     federation.close()

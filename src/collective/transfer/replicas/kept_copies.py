@@ -54,7 +54,7 @@ class KeptCopies:
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
-        inodes = [(one.store.feed_id, one.number) for one in pins]
+        inodes = _inodes(pins)
         state = counter, inodes
         if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
@@ -65,6 +65,8 @@ class KeptCopies:
         for one, versions in zip(pins, lacking, strict=True):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
             for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
+                if _inodes(await asyncio.to_thread(pinned, self.catalog.writer)) != inodes:
+                    return  # the rest may be terabytes that were just unpinned
                 await self.fetch(one.store.feed_id, part)
         if not any(lacking):
             self._whole = state
@@ -109,6 +111,10 @@ class KeptCopies:
         self.reasons[version_id] = error.message
         pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
         self._not_before[version_id] = self.catalog.clock.monotonic() + pause
+
+
+def _inodes(pins: Iterable[Pinned]) -> list[tuple[bytes, int]]:
+    return [(one.store.feed_id, one.number) for one in pins]
 
 
 @dataclass
