@@ -233,6 +233,26 @@ async def test_what_a_silent_home_lacks_goes_at_once_to_one_that_answers(world: 
     assert not await again.tick(3.0)
 
 
+async def test_an_unchanged_datastore_is_searched_only_once_an_hour(world: World) -> None:
+    """A new version, and a copy that a refusing member loses, are found in the next minute."""
+    world.ask_for(2)
+    await world.place()
+    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, CAROL], refusing=lambda: {BOB})
+    with patch(
+        "collective.transfer.replicas.placement.versions_off_target", wraps=holdings.versions_off_target
+    ) as read:
+        for minute in range(62):
+            assert not await again.tick(minute * 60.0)
+    assert read.call_count == 2
+    put_versions(world.alice, world.store, 1, [ALICE])
+    assert await again.tick(3800.0)
+    world.federation.sync()
+    assert not await again.tick(3900.0)
+    holdings.lose(world.bob.writer, [(world.store, world.versions[0])])
+    world.federation.sync()
+    assert await again.tick(4000.0)
+
+
 async def test_a_host_stands_in_while_a_lost_file_does_not_fit_at_its_owner(world: World) -> None:
     world.ask_for(2)
     await world.place()

@@ -132,6 +132,11 @@ def missed_members(writer: FeedWriter, version: Version) -> frozenset[str]:
     return frozenset(domains)
 
 
+def count_missed(writer: FeedWriter) -> int:
+    """How many copies lack bytes although their holders state them."""
+    return writer.database.value("SELECT count(missed_at) FROM unproven_copies")
+
+
 def copies_in_order(writer: FeedWriter, domain: str) -> Iterator[tuple[Version, int]]:
     """(version, plain bytes) of each copy that a member holds of own DataStores. Not for event loops."""
     query = (

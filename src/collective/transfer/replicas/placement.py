@@ -13,7 +13,7 @@ from collective.catalog import Catalog, ChooseMembers, DataStore, Member
 from collective.catalog.commit.batch import NO_MEMBERS
 from collective.catalog.holdings import snapshot_versions, versions_off_target
 from collective.catalog.hosted import free_for_others, offered_by
-from collective.catalog.proofs import failed_members, missed_members, place_anew
+from collective.catalog.proofs import count_missed, failed_members, missed_members, place_anew
 from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.surplus_copies import Version, members_to_keep
@@ -149,6 +149,7 @@ class PlacementRetry:
     own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions cannot come here now
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
+    _on_target: dict[bytes, object] = field(default_factory=dict)  # by DataStore: the inputs of an empty search
     _full: Set[str] = frozenset()  # members that take nothing now
     _stalled: Set[str] = frozenset()  # silent or refusing
     _looked: float = -LOOK_SECONDS  # when the last search began
@@ -173,26 +174,39 @@ class PlacementRetry:
             self._with_surplus = self._surplus_pause.is_over(now, defined) and self.own_is_compared()
             if self._with_surplus:
                 self._surplus_pause.begin(now)
+                self._on_target.clear()
             self._looked, self._futile_seconds, self._has_placed = now, 0.0, False
             self._left.extend(store.feed_id for store in self.catalog.reader.own_datastores())
         most_seconds = self._futile_seconds + SLICE_SECONDS
         while self._left and self._futile_seconds < most_seconds:
             store_id, began = self._left[0], self.catalog.clock.monotonic()
-            full = self._full | self._replaceable(store_id)
-            look = partial(versions_off_target, with_surplus=self._with_surplus, gone=gone, full=full)
-            short = await asyncio.to_thread(look, self.catalog.writer, store_id, self._after, PLACED_AT_ONCE)
+            short = await asyncio.to_thread(self._search, store_id, gone, self._full | self._replaceable(store_id))
             if len(short) < PLACED_AT_ONCE:
                 self._left.popleft()
                 self._after = b""
             else:
                 self._after = short[-1][0]
-            if not short:
-                continue
-            if await self.catalog.write(partial(self._place, store_id, short)):
+            if short and await self.catalog.write(partial(self._place, store_id, short)):
                 self._has_placed = True
                 return True
             self._futile_seconds += self.catalog.clock.monotonic() - began
         return False
+
+    def _search(self, store_id: bytes, gone: Set[str], full: Set[str]) -> list[tuple[bytes, int, list[str]]]:
+        """The next portion. A search reads all versions, so one that found nothing is repeated only when its inputs
+        have changed, or after an hour."""
+        reader, writer = self.catalog.reader, self.catalog.writer
+        copies = copy_totals(reader, "domain", store_id=store_id)
+        target = reader.store(store_id).replicas, set(reader.active_members()), gone, full
+        inputs = reader.heads().get(store_id), target, copies, count_missed(writer)
+        if self._on_target.get(store_id) == inputs:
+            return []
+        short = versions_off_target(
+            writer, store_id, self._after, PLACED_AT_ONCE, with_surplus=self._with_surplus, gone=gone, full=full
+        )
+        if not short and not self._after:
+            self._on_target[store_id] = inputs
+        return short
 
     def _replaceable(self, store_id: bytes) -> Set[str]:
         """The stalled members, if another host may stand in. Else all that they lack would be read each minute."""
