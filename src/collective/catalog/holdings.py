@@ -499,7 +499,7 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
         "SELECT feed_id, count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.feed_id,"
         f" v.size_bytes, NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
         f" WHERE f.kind = 'store' AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
-        f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS})) GROUP BY feed_id",
+        f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) LIMIT -1) GROUP BY feed_id",  # LIMIT: `alone` is read once
         writer.own_domain,
         json.dumps(sorted(ignored)),
     )

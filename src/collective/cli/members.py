@@ -85,7 +85,8 @@ def purge(member: str, yes: bool) -> None:
 @json_option
 def leave(yes: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
-    reply = call(current_folder(), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
+    request = control_pb2.LeaveRequest(really=yes)
+    reply = call(current_folder(), request, control_pb2.LeaveReply, LARGE_CHANGE_SECONDS, need_running=True)
     print_result(
         {"left": reply.left, "means": list(reply.means), "told": list(reply.told), "not_told": list(reply.not_told)}
     )

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import call, list_datastores, place_of, revoke_machine
+from collective.cli.calls import LARGE_CHANGE_SECONDS, call, list_datastores, place_of, revoke_machine
 from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import fields_of, json_option, print_result, say, say_lines
 from collective.cli.report_text import (
@@ -200,9 +200,8 @@ def _set_pin(address: str, *, undo: bool) -> None:
     path, owner = place_of(home, address) if address else (b"", "")
     if address:
         flush_mounts(home, path, owner, awaits_uploads=False)
-    found = call(
-        home, control_pb2.PinRequest(path=path, owner=owner, undo=undo), control_pb2.PinReply, need_running=True
-    )
+    request = control_pb2.PinRequest(path=path, owner=owner, undo=undo)
+    found = call(home, request, control_pb2.PinReply, LARGE_CHANGE_SECONDS, need_running=True)
     pins = [
         {
             "path": one.path.decode(errors="replace"),

@@ -58,6 +58,7 @@ class PathChangeService:
     """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
     """Why no other home will take what is stored here."""
+    _counting: asyncio.Lock = field(default_factory=asyncio.Lock)  # concurrent uploads share one count for a quota
 
     # ------------------------------------------------------------ contents
 
@@ -73,7 +74,9 @@ class PathChangeService:
         await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner or "", open_files=True))
         find = self.catalog.reader.tree.find
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
-        self._check_quota(store, standing, request.size_bytes)
+        if store.readable and (store.limits.quota_bytes or store.limits.member_quotas):
+            async with self._counting:
+                await asyncio.to_thread(self._check_quota, store, standing, request.size_bytes)
         reply = await self.uploads.begin(store, request)
         if standing is not None:
             reply.current_inode = standing.number
@@ -336,9 +339,8 @@ class PathChangeService:
             )
 
     def _check_quota(self, store: DataStore, standing: Node | None, size_bytes: int) -> None:
-        """Check the quota before a content is sent in vain; the owner judges again. Raises: Full."""
-        if not store.readable or not (store.limits.quota_bytes or store.limits.member_quotas):
-            return
+        """Check the quota before a content is sent in vain; the owner judges again. After a change of another member's
+        DataStore it reads all its files. Raises: Full."""
         member = self.own_address.domain
         reader, more = self.catalog.reader, size_bytes - (standing.size_bytes if standing is not None else 0)
         used = self.catalog.writer.files_by_member.of(reader, store)
