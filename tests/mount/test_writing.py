@@ -1890,3 +1890,24 @@ async def test_removing_a_changed_file_spares_only_a_save_that_was_not_seen(
         assert b"his" in found.values()
     else:
         assert found == {b"log" if by_rename else b"tmp": b"his"}
+
+
+@pytest.mark.parametrize("by_rename", [True, False])
+async def test_a_friends_removal_of_a_changed_file_holds_after_a_crash(home: Home, by_rename: bool) -> None:
+    """The removal is the journal's last record, so nothing there says that the file's changes were dropped."""
+    mount, committer = await mount_of_bob(home)
+    put(home.coordinator.catalog, b"/media/log", b"one")
+    await create(mount, top(mount), b"tmp", b"his")
+    await mount.settled()
+    with patch.object(committer, "submit", side_effect=Unreachable("dead")):
+        await create(mount, top(mount), b"log", LOG, flags=0)
+        if by_rename:
+            await mount.files.rename((top(mount), b"tmp"), (top(mount), b"log"), 0)
+        else:
+            await mount.files.unlink(top(mount), b"log")
+        shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
+        home.coordinator.holders.clear()
+        successor = await home.mount(BobsCommitter(home.coordinator), BOB)
+        await successor.settled()
+        assert stored(home, successor) == {b"log" if by_rename else b"tmp": b"his"}
+        assert not successor.writing.journal.unsettled_count

@@ -144,7 +144,15 @@ class WriteBack:
     def recover(self) -> Sequence[OperationRecord]:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
-        return take_up(self.journal, self.dirty, self._contents, self._queue)
+        operations = take_up(self.journal, self.dirty, self._contents, self._queue)
+        for record in operations:
+            # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
+            # would not have the content that the removal expects.
+            for expected in record.operation.expectations:
+                file = self.dirty.find(record.store_id, expected.content.inode)
+                if file is not None and file.records and file.records[-1] < record.seq:
+                    self.discard(file)
+        return operations
 
     # ------------------------------------------------------------ changes
 
