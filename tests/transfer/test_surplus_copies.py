@@ -233,11 +233,13 @@ async def test_what_a_silent_home_lacks_goes_at_once_to_one_that_answers(world: 
     assert not await again.tick(3.0)
 
 
-async def test_an_unchanged_datastore_is_searched_only_once_an_hour(world: World) -> None:
+@pytest.mark.parametrize("is_compared", [True, False])
+async def test_an_unchanged_datastore_is_searched_only_once_an_hour(world: World, is_compared: bool) -> None:
     """A new version, and a copy that a refusing member loses, are found in the next minute."""
     world.ask_for(2)
     await world.place()
     again = PlacementRetry(world.alice, lambda *wanted: [ALICE, CAROL], refusing=lambda: {BOB})
+    again.own_is_compared = lambda: is_compared
     with patch(
         "collective.transfer.replicas.placement.versions_off_target", wraps=holdings.versions_off_target
     ) as read:
