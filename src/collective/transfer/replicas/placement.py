@@ -189,7 +189,7 @@ class PlacementRetry:
                 self._after = b""
             else:
                 self._after = short[-1][0]
-            if short and await self.catalog.write(partial(self._place, store_id, short)):
+            if len(short) > 0 and await self.catalog.write(partial(self._place, store_id, short)):
                 self._has_placed = True
                 return True
             self._futile_seconds += self.catalog.clock.monotonic() - began
