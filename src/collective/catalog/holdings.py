@@ -50,17 +50,25 @@ _KEPT_HERE = (
 )
 # versions that are to be here (home ?1) and were lost: in own DataStores found among what is missing here, which is
 # little however many files left; in those of others, where all may still be to come, among what was stated as lost.
-# What a third home got while the owner had no room counts as lost at the owner: its writer may be gone by now.
-_LOST_HERE = (
+_LOST_IF = (
     "(SELECT m.feed_id, m.version_id FROM datastores o CROSS JOIN missing_copies m ON m.domain = ?1"
-    " AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS (SELECT 1 FROM placements q CROSS JOIN stated_copies s"
-    " USING (feed_id, domain, version_id) WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id"
-    " AND s.held = (s.domain <> ?1)) UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
+    " AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS ({})"
+    " UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
     " CROSS JOIN stated_copies g INDEXED BY stated_copies_lost"
     " ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1"
     " AND EXISTS (SELECT 1 FROM missing_copies WHERE domain = ?1 AND feed_id = o.feed_id)) l"  # none after a purge
     " CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
+)
+# for each statement, on the writer thread: a tenth of the time of `_LOST_HERE` while many files wait for room
+_STATED_LOST_HERE = _LOST_IF.format(
+    "SELECT 1 FROM stated_copies s WHERE s.feed_id = m.feed_id AND s.domain = ?1 AND s.version_id = m.version_id"
+    " AND s.held = 0"
+)
+# What a third home got while the owner had no room counts as lost at the owner: its writer may be gone by now.
+_LOST_HERE = _LOST_IF.format(
+    "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
+    " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
 )
 
 
@@ -200,7 +208,7 @@ def _is_stated(writer: FeedWriter, store_id: bytes, version: bytes) -> bool:
 
 def _broken(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
     """Versions that this home wrote, is to hold, and stated as lost; `limit`: as many as that at most."""
-    query = f"SELECT l.version_id FROM {_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
+    query = f"SELECT l.version_id FROM {_STATED_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
     return set(writer.database.column(query, writer.own_domain, store_id, limit))
 
 
