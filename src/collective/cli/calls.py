@@ -61,9 +61,10 @@ def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> co
     return reply
 
 
-def list_datastores(home: HomeFolder) -> Sequence[control_pb2.DataStoreInfo]:
-    """All that the home knows of."""
-    return call(home, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply).datastores
+def list_datastores(home: HomeFolder, *, with_counts: bool = False) -> Sequence[control_pb2.DataStoreInfo]:
+    """All that the home knows of. Counting their files and bytes takes seconds in a large library."""
+    request = control_pb2.ListDataStoresRequest(without_counts=not with_counts)
+    return call(home, request, control_pb2.ListDataStoresReply).datastores
 
 
 def read_status(home: HomeFolder, *, need_running: bool = False) -> dict[str, Any]:

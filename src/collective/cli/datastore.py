@@ -78,7 +78,7 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
 @json_option
 def list_() -> None:
     """List all DataStores that this home knows of."""
-    stores = list_datastores(current_folder())
+    stores = list_datastores(current_folder(), with_counts=True)
     print_result({"datastores": [_as_dict(info) for info in stores]}, map(_one_line, stores))
 
 

@@ -138,7 +138,7 @@ def df() -> None:
     """Show what is used and free: this home's disks, each DataStore, and what homes store for each other."""
     home = current_folder()
     document = ask_report(home)
-    stores = [_store_dict(info) for info in list_datastores(home)]
+    stores = [_store_dict(info) for info in list_datastores(home, with_counts=True)]
     returning = document.get("returning_space")
     nodes = [node for node in document["nodes"] if node["answers"]]
     shared = document.get("pledges")  # a coordinator of an older version says nothing of them

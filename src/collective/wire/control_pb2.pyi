@@ -1441,12 +1441,17 @@ Global___DataStoreReply: _TypeAlias = DataStoreReply  # noqa: Y015
 class ListDataStoresRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITHOUT_COUNTS_FIELD_NUMBER: _builtins.int
+    without_counts: _builtins.bool
+    """of files, bytes and copies; older coordinators count anyway"""
     def __init__(
         self,
+        *,
+        without_counts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["without_counts", b"without_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

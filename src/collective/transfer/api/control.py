@@ -81,7 +81,8 @@ class ControlService:
         self, caller: Caller, request: control_pb2.ListDataStoresRequest
     ) -> control_pb2.ListDataStoresReply:
         stores = [store for store in self.catalog.reader.datastores() if not store.is_deleted]
-        infos = [await asyncio.to_thread(self.info, store) for store in stores]
+        describe = self._definition if request.without_counts else self.info
+        infos = [await asyncio.to_thread(describe, store) for store in stores]
         return control_pb2.ListDataStoresReply(datastores=infos)
 
     async def show_datastore(
@@ -222,9 +223,16 @@ class ControlService:
 
     def info(self, store: DataStore) -> control_pb2.DataStoreInfo:
         """In a thread: files and copies are counted."""
-        counts = self.catalog.file_counts.of(store.feed_id)
-        used = self.catalog.writer.files_by_member.of(self.catalog.reader, store) if store.readable else {}
-        members = list(self.catalog.reader.active_members())
+        reader, writer = self.catalog.reader, self.catalog.writer
+        info, counts = self._definition(store), self.catalog.file_counts.of(store.feed_id)
+        info.file_count, info.size_bytes = counts.files, counts.size_bytes
+        info.versions_below_target = counts.versions_with_fewer(store.replicas, reader.active_members())
+        info.stored_bytes = counts.size_bytes + earlier_bytes(reader, store, writer.earlier_by_member)
+        if store.readable:
+            info.used_by_member.update(writer.files_by_member.of(reader, store))
+        return info
+
+    def _definition(self, store: DataStore) -> control_pb2.DataStoreInfo:
         return control_pb2.DataStoreInfo(
             path=store.path,
             shown_path=self.catalog.reader.tree.shown_path(store),
@@ -233,16 +241,10 @@ class ControlService:
             replicas=store.replicas,
             grants=self._grants(store),
             hosts=list(store.hosts),
-            file_count=counts.files,
-            size_bytes=counts.size_bytes,
-            versions_below_target=counts.versions_with_fewer(store.replicas, members),
             feed_id=store.feed_id,
             readable=store.readable,
             metadata=dict(store.metadata),
             limits=store.limits,
-            stored_bytes=counts.size_bytes
-            + earlier_bytes(self.catalog.reader, store, self.catalog.writer.earlier_by_member),
-            used_by_member=used,
         )
 
     def _resolve_members(self, limits: control_pb2.DataStoreLimits) -> None:
