@@ -26,7 +26,7 @@ from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import DataStore
 from collective.catalog.purge import purge, release_purged
-from collective.catalog.retention import pins, popular
+from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
@@ -458,5 +458,6 @@ def test_the_search_for_lost_copies_does_not_read_the_purged_ones(world: World) 
     with world.carol.database.change() as connection:
         connection.set_progress_handler(step := Mock(return_value=0), 1)
         holdings.all_lost_here(world.carol.writer)
+        overflow.elsewhere(world.carol.writer)
         connection.set_progress_handler(None, 0)
     assert 0 < step.call_count < 5 * len(films)

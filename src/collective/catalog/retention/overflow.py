@@ -88,9 +88,10 @@ def leave(writer: FeedWriter, version: tuple[bytes, bytes], members: Sequence[st
 def elsewhere(writer: FeedWriter) -> dict[bytes, Elsewhere]:
     """By own DataStore, what has left this home."""
     rows = writer.database.rows(
-        "SELECT v.feed_id, count(*), CAST(total(v.size_bytes) AS INTEGER) FROM stated_copies s CROSS JOIN versions v"
-        " USING (feed_id, version_id) JOIN datastores d USING (feed_id) WHERE s.domain = ?1 AND s.held = 0"
-        f" AND d.owner = ?1 AND NOT v.released AND NOT {PLACED_HERE} GROUP BY v.feed_id",
+        "SELECT v.feed_id, count(*), CAST(total(v.size_bytes) AS INTEGER) FROM datastores d CROSS JOIN stated_copies s"
+        " INDEXED BY stated_copies_lost ON s.domain = ?1 AND s.feed_id = d.feed_id AND s.held = 0"
+        " CROSS JOIN versions v ON v.feed_id = s.feed_id AND v.version_id = s.version_id"
+        f" WHERE d.owner = ?1 AND NOT v.released AND NOT {PLACED_HERE} GROUP BY v.feed_id",
         writer.own_domain,
     )
     return {store: Elsewhere(files, size) for store, files, size in rows}
