@@ -15,7 +15,7 @@ from functools import partial
 from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
-from collective.catalog.retention.pins import Pinned, missing_versions, pinned, search_state
+from collective.catalog.retention.pins import Pinned, is_still_pinned, missing_versions, pinned, search_state
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
@@ -54,7 +54,7 @@ class KeptCopies:
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
-        inodes = _inodes(pins)
+        inodes = [(one.store.feed_id, one.number) for one in pins]
         state = counter, inodes
         if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
@@ -65,8 +65,8 @@ class KeptCopies:
         for one, versions in zip(pins, lacking, strict=True):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
             for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
-                if _inodes(await asyncio.to_thread(pinned, self.catalog.writer)) != inodes:
-                    return  # the rest may be terabytes that were just unpinned
+                if not is_still_pinned(self.catalog.writer, one):
+                    break
                 await self.fetch(one.store.feed_id, part)
         if not any(lacking):
             self._whole = state
@@ -111,10 +111,6 @@ class KeptCopies:
         self.reasons[version_id] = error.message
         pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
         self._not_before[version_id] = self.catalog.clock.monotonic() + pause
-
-
-def _inodes(pins: Iterable[Pinned]) -> list[tuple[bytes, int]]:
-    return [(one.store.feed_id, one.number) for one in pins]
 
 
 @dataclass
