@@ -42,5 +42,5 @@ def flush_paths(home: HomeFolder, paths: Sequence[bytes], owner: str, *, awaits_
         return run(ask()) if home.client_name or unfinished_journals(home.mounts) else ""
     except CollectiveError:  # no coordinator, or an older one
         if read_unsent(home.mounts):
-            note("changes that a mount has not sent yet are left out; `collective pending` lists them")
+            note("this command does not see a mount's unsent changes; `collective pending` lists them")
         return ""

@@ -73,8 +73,8 @@ def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",
-                "start the homes that have copies, or have a home that shows all its files type"
-                " `collective datastore adopt`; `collective federation purge` gives it up here",
+                "start the homes that have copies, or run `collective datastore adopt` at a home that shows all its"
+                " files; `collective federation purge` gives it up here",
                 "datastore-incomplete",
                 name,
             )

@@ -65,7 +65,7 @@ class PurgeService:
                     state = "its adopter was removed too, and files stay only where a later DataStore keeps them"
                 yield f"{path}: {state}; this home gives up its copies of {copies}{lost}"
             if lacks_snapshot(writer.reader, store.feed_id):
-                yield f"{path}: it is incomplete here; copies that this home cannot count go too, and may be the last"
+                yield f"{path}: it is incomplete here; this home also deletes copies it cannot list, perhaps the last"
             if queued := queued_changes(writer, store):
                 yield (
                     f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"

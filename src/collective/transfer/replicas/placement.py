@@ -158,7 +158,7 @@ class PlacementRetry:
     _has_placed: bool = False  # in that search
     _with_surplus: bool = True
     _surplus_pause: Backoff = field(default_factory=lambda: Backoff(SURPLUS_SECONDS))
-    _search_pause: Backoff = field(default_factory=lambda: Backoff(SURPLUS_SECONDS))  # until `_on_target` expires
+    _on_target_expiry: Backoff = field(default_factory=lambda: Backoff(SURPLUS_SECONDS))
 
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
@@ -175,8 +175,8 @@ class PlacementRetry:
             self._with_surplus = self._surplus_pause.is_over(now, defined) and self.own_is_compared()
             if self._with_surplus:
                 self._surplus_pause.begin(now)
-            if self._search_pause.is_over(now, defined) or self._with_surplus:
-                self._search_pause.begin(now)
+            if self._on_target_expiry.is_over(now, defined) or self._with_surplus:
+                self._on_target_expiry.begin(now)
                 self._on_target.clear()
             self._looked, self._futile_seconds, self._has_placed = now, 0.0, False
             self._left.extend(store.feed_id for store in self.catalog.reader.own_datastores())
