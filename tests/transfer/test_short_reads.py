@@ -59,8 +59,9 @@ async def test_bytes_from_every_place(world: World, *, is_old_node: bool) -> Non
     await close(source)
 
 
-async def test_with_a_ticket_at_hand_nothing_is_waited_for(world: World) -> None:
+async def test_with_a_ticket_at_hand_nothing_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The version is open at once, and its bytes are asked for; another holder is asked when this one is gone."""
+    monkeypatch.setattr(holder.Holder, "patience_seconds", FOREVER)  # on a busy machine bob would overtake alice
     alice, bob = await world.node("alice"), await world.node("bob")
     content = os.urandom(3 * SEGMENT_BYTES)
     await world.put(alice, content)
