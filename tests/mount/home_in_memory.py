@@ -253,7 +253,7 @@ async def mount_in_memory(
     try:
         async with reader, writing:
             cache = KernelCache(writing.view, 5.0, writing.view.leased.certain_since)
-            files = FileSystem(writing.view, writing.files, cache, clock.monotonic, committer.space, writing.changes)
+            files = FileSystem(writing.view, writing.files, cache, clock.monotonic, writing.space, writing.changes)
             yield Mount(files, writing, committer)
     finally:
         await journal.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
@@ -102,9 +103,9 @@ async def test_an_open_file_keeps_a_name_that_no_complete_one_may_get(mount: Mou
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_quota_ends_a_write_and_a_removal_makes_room(mount: Mount) -> None:
-    assert mount.writing.space().total_bytes == 100_000
+    assert (await mount.writing.space()).total_bytes == 100_000
     await write(mount, b"one", bytes(70_000))
-    assert mount.writing.space().free_bytes <= 30_000
+    assert (await mount.writing.space()).free_bytes <= 30_000
     with pytest.raises(OSError, match="the quota of /media is 100 kB") as refused:
         await write(mount, b"two", bytes(40_000))
     assert refused.value.errno == errno.EDQUOT
@@ -154,7 +155,7 @@ async def test_an_unchanged_datastore_is_counted_once(mount: Mount, monkeypatch:
     monkeypatch.setattr(space_used, "count_used", count)
     monkeypatch.setattr(store_rules, "COUNTED_SECONDS", 0.0)
     monkeypatch.setattr(store_rules, "COUNT_SHARE", 1.0)
-    assert mount.writing.space().free_bytes == mount.writing.space().free_bytes == 100_000
+    assert (await mount.writing.space()).free_bytes == (await mount.writing.space()).free_bytes == 100_000
     assert count.call_count == 1
 
 
@@ -162,15 +163,26 @@ async def test_an_unchanged_datastore_is_counted_once(mount: Mount, monkeypatch:
 async def test_earlier_contents_are_counted_only_when_they_may_exceed_the_quota(
     mount: Mount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    earlier = Mock(wraps=mount.writing._rules._earlier)
-    monkeypatch.setattr(mount.writing._rules, "_earlier", earlier)
+    earlier = Mock(wraps=space_used.HistoryUsage)
+    monkeypatch.setattr(space_used, "HistoryUsage", earlier)
     monkeypatch.setattr(store_rules, "COUNTED_SECONDS", 0.0)
     monkeypatch.setattr(store_rules, "COUNT_SHARE", 1.0)
-    monkeypatch.setattr(space_used, "FEW_ENTRIES", 0)
     for free_bytes, are_counted in ((100_000, False), (80_000, True)):
         await write(mount, b"file", os.urandom(60_000))
         await mount.settled()
         await mount.files.unlink(top(mount), b"file")
         await mount.settled()
-        assert mount.writing.space().free_bytes == free_bytes
-        assert earlier.quota_left.called == are_counted
+        assert (await mount.writing.space()).free_bytes == free_bytes
+        assert earlier.called == are_counted
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_the_mount_answers_during_a_count_which_its_callers_share(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    count = Mock(side_effect=lambda *_: asyncio.run_coroutine_threadsafe(asyncio.sleep(0, {}), loop).result(10))
+    monkeypatch.setattr(space_used, "count_used", count)
+    monkeypatch.setattr(store_rules, "COUNTED_SECONDS", 60.0)
+    await asyncio.gather(mount.writing.space(), write(mount, b"one", b"1"), write(mount, b"two", b"2"))
+    assert count.call_count == 1

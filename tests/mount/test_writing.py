@@ -1911,3 +1911,49 @@ async def test_a_friends_removal_of_a_changed_file_holds_after_a_crash(home: Hom
         await successor.settled()
         assert stored(home, successor) == {b"log" if by_rename else b"tmp": b"his"}
         assert not successor.writing.journal.unsettled_count
+
+
+async def test_an_append_that_waits_for_the_quota_comes_after_another_mounts(home: Home) -> None:
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": 100})
+    datastores.configure_datastore(home.coordinator.catalog.writer, request)
+    put(home.coordinator.catalog, b"/media/log", b"one")
+    put(home.coordinator.catalog, b"/media/old", bytes(90))
+    first, second = await home.mount(), await home.mount()
+    waiting = asyncio.create_task(create(first, top(first), b"log", b"a longer line", os.O_APPEND))
+    await until(lambda: len(home.coordinator.holders) == 2)
+    opened, _ = await second.files.create(top(second), b"log", file(), os.O_WRONLY | os.O_APPEND)
+    await second.files.write(opened.handle, 3, b"two")
+    await second.files.unlink(top(second), b"old")
+    await waiting
+    second.files.release(opened.handle)
+    await asyncio.gather(first.settled(), second.settled())
+    assert stored(home, first) == {b"log": b"onetwoa longer line"}
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_a_save_can_be_had_back_after_a_removal_that_expects_no_content(home: Home, is_open: bool) -> None:
+    """Bob removes a file that he has just made. Alice's save is in the trash, or gets a conflict name at its close."""
+    (mount, committer), alices = await mount_of_bob(home), await home.mount()
+    submit, may_answer = committer.submit, asyncio.Event()
+
+    async def answer_late(*arguments: Any, **options: Any) -> object:
+        outcomes = await submit(*arguments, **options)
+        await may_answer.wait()
+        return outcomes
+
+    with patch.object(committer, "submit", answer_late):
+        log = await create(mount, top(mount), b"log", b"his", flags=0)
+        await until(lambda: stored(home, alices))
+        await mount.files.unlink(top(mount), b"log")
+        opened = await alices.files.open(log.ino, os.O_WRONLY)
+        await alices.files.write(opened.handle, 0, LOG)
+        if not is_open:
+            alices.files.release(opened.handle)
+        await alices.settled()
+        may_answer.set()
+        await mount.settled()
+    if is_open:
+        alices.files.release(opened.handle)
+        await alices.settled()
+    removed = home.names.database.column("SELECT version_id FROM history")
+    assert LOG in [*stored(home, alices).values(), *map(home.coordinator.contents.get, removed)]

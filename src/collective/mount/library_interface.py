@@ -155,6 +155,10 @@ class Preparation:
     """Whether a folder can be listed without awaiting `folder`."""
 
 
+async def _no_space() -> Space:
+    return Space()
+
+
 @dataclass(frozen=True)
 class Library:
     """What one mount shows."""
@@ -163,6 +167,6 @@ class Library:
     sources: Sources
     changes: AsyncIterator[object] | None = None
     """Yields whenever `names.change_counter()` may have grown; without it the counter is asked twice a second."""
-    space: Callable[[], Space] = Space
+    space: Callable[[], Awaitable[Space]] = _no_space
     preparation: Preparation | None = None
     """For the names of a read-only mount."""

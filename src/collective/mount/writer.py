@@ -124,9 +124,9 @@ class Writer:
         ]
         return self.write_back.trouble or next(iter(alone), "")
 
-    def space(self) -> Space:
+    async def space(self) -> Space:
         """The figures of `df`: neither data in the journal nor space beyond a quota is free."""
-        return self._rules.space(self.write_back.dirty.need.space(), self.view.writable_stores())
+        return await self._rules.space(self.write_back.dirty.need.space(), self.view.writable_stores())
 
     def unsent(self, limit: int) -> list[Described]:
         """The first changes that the library does not have yet."""

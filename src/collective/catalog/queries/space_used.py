@@ -40,14 +40,14 @@ class QuotaLeft(NamedTuple):
 
 class FileUsage:
     """Plain bytes of existing files and their extended attributes, by their creators; what another member made a file
-    larger by, as that member's. Counted again when `_counted_state` changed without a note."""
+    larger by, as that member's. Counted again when `counted_state` changed without a note."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, tuple[object, dict[str, int]]] = {}  # by DataStore: its state, bytes by member
 
     def of(self, reader: Reader, store: DataStore) -> dict[str, int]:
         """A copy."""
-        state = _counted_state(reader, store)
+        state = counted_state(reader, store)
         known = self._known.get(store.feed_id)
         if known is None or known[0] != state:
             known = self._known[store.feed_id] = (state, count_used(reader, store))
@@ -55,10 +55,10 @@ class FileUsage:
 
     def note(self, reader: Reader, store: DataStore, used: dict[str, int]) -> None:
         """What is used at this moment."""
-        self._known[store.feed_id] = (_counted_state(reader, store), used)
+        self._known[store.feed_id] = (counted_state(reader, store), used)
 
 
-def _counted_state(reader: Reader, store: DataStore) -> object:
+def counted_state(reader: Reader, store: DataStore) -> object:
     """All that `count_used` depends on: a key that arrives and a quota that is set do not move the feed's head."""
     feed = reader.feed(store.feed_id)
     return feed and (feed.head.hash, feed.opened_seq, store.store_number, bool(store.limits.member_quotas))
@@ -142,10 +142,13 @@ class HistoryUsage:
         return left
 
 
-def earlier_may_matter(reader: Reader, store: DataStore, used: dict[str, int], member: str) -> bool:
-    """Whether `quota_left` may depend on earlier contents. Adds up their sizes, which is far quicker than a count."""
+def count_for(reader: Reader, store: DataStore, member: str) -> tuple[dict[str, int], dict[str, int]]:
+    """`used` and `earlier` for a member's `quota_left`. Earlier contents are counted only if the sum of their sizes,
+    which is far quicker to get, says that they may matter."""
+    used = count_used(reader, store)
     most = reader.database.value("SELECT total(size_bytes) FROM history WHERE store = ?", store.store_number)
-    return quota_left(store, used, member, {member: int(most)}) != quota_left(store, used, member, {})
+    may_matter = quota_left(store, used, member, {member: int(most)}) != quota_left(store, used, member, {})
+    return used, HistoryUsage().of(reader, store) if may_matter else {}
 
 
 def quota_left(store: DataStore, used: dict[str, int], member: str, earlier: dict[str, int]) -> QuotaLeft | None:

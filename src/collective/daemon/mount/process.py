@@ -169,7 +169,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
     names, preparation = _shown(side, settings, parts.clock, stack)
-    space = partial(_space, side) if writer is None else writer.space
+    space = partial(asyncio.to_thread, _space, side) if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
     keep_up(parts.watch.run)

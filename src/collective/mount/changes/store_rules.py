@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import stat
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.space_used import FileUsage, HistoryUsage, QuotaLeft, earlier_may_matter, quota_left
+from collective.catalog.queries.space_used import QuotaLeft, count_for, counted_state, quota_left
 from collective.catalog.state.kept_files import (
     KeptFiles,
     has_housekeeping_name,
@@ -48,9 +50,7 @@ class StoreRules:
         self._own_domain = own_domain
         self._clock = clock
         self._kept: dict[bytes, tuple[float, DataStore, KeptFiles]] = {}
-        self._quotas: dict[bytes, _Quota] = {}
-        self._usage = FileUsage()
-        self._earlier = HistoryUsage()
+        self._quotas = defaultdict[bytes, _Quota](_Quota)
 
     # ------------------------------------------------------------ append-only
 
@@ -140,62 +140,69 @@ class StoreRules:
 
     # ------------------------------------------------------------ quotas
 
-    async def room(self, store: DataStore, more_bytes: int, make_room: Callable[[bytes], None]) -> None:
-        """Before a write by which a file grows, or not (0). Raises: OSError (EDQUOT).
+    async def room(self, store: DataStore, more_bytes: int, make_room: Callable[[bytes], None]) -> bool:
+        """Before a write by which a file grows, or not (0); whether it had to wait. Raises: OSError (EDQUOT).
 
         What is being removed is waited for; meanwhile `make_room` is called with the store id.
         """
-        if more_bytes < 0:
-            return
-        deadline = self._clock.monotonic() + WAIT_SECONDS
-        while (left := self._left(store, more_bytes)) is not None:
-            if not left.refuses(more_bytes):
-                self._quotas[store.feed_id].written_bytes += more_bytes
-                return
+        if more_bytes < 0 or not self._has_quota(store):
+            return False
+        quota, deadline = self._quotas[store.feed_id], math.inf
+        if has_waited := self._clock.monotonic() > quota.valid_until:
+            await self._renew(store)
+        while (left := self._left(store)).refuses(more_bytes):
             if self._clock.monotonic() > deadline:
                 raise OSError(errno.EDQUOT, left.message)
+            has_waited, deadline = True, min(deadline, self._clock.monotonic() + WAIT_SECONDS)
             await asyncio.sleep(LOOK_SECONDS)
             make_room(store.feed_id)
-            self._quotas.pop(store.feed_id, None)
+            quota.valid_until = -math.inf
+            await self._renew(store)
+        quota.written_bytes += more_bytes
+        return has_waited
 
-    def _left(self, store: DataStore, more_bytes: int = 0) -> QuotaLeft | None:
-        if not (store.limits.quota_bytes or store.limits.member_quotas):
-            return None  # else all files are counted
-        now = self._clock.monotonic()
-        quota = self._quotas.get(store.feed_id)
-        if quota is None or now > quota.valid_until:
-            used = self._usage.of(self._reader, store)
-            state = self._reader.head(store.feed_id).hash, store.limits, used
-            if quota is not None and quota.state == state:
-                with_earlier = quota.with_earlier
-            else:
-                with_earlier = earlier_may_matter(self._reader, store, used, self._own_domain)
-            written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
-            valid_seconds = max(COUNTED_SECONDS, (self._clock.monotonic() - now) / COUNT_SHARE)
-            quota = self._quotas[store.feed_id] = _Quota(used, written_bytes, now + valid_seconds, with_earlier, state)
-        more_bytes += quota.written_bytes
-        if quota.with_earlier:
-            left = self._earlier.quota_left(self._reader, store, quota.used, self._own_domain, more_bytes)
-        else:
-            left = quota_left(store, quota.used, self._own_domain, {})
-        return left._replace(left_bytes=left.left_bytes - quota.written_bytes) if left is not None else None
-
-    def space(self, space: Space, writable: Iterable[DataStore]) -> Space:
+    async def space(self, space: Space, writable: Sequence[DataStore]) -> Space:
         """What `df` shows: no more than the quotas leave, where every DataStore that can be written to has one."""
-        lefts = [self._left(store) for store in writable]
-        known = [left for left in lefts if left is not None]
-        if not known or len(known) < len(lefts):
+        if not writable or not all(map(self._has_quota, writable)):
             return space
-        free = min(space.free_bytes, sum(max(0, left.left_bytes) for left in known))
-        return Space(sum(left.quota_bytes for left in known), free, space.as_of, space.reserve_bytes)
+        for store in writable:
+            await self._renew(store)
+        lefts = [self._left(store) for store in writable]
+        free = min(space.free_bytes, sum(max(0, left.left_bytes) for left in lefts))
+        return Space(sum(left.quota_bytes for left in lefts), free, space.as_of, space.reserve_bytes)
+
+    def _has_quota(self, store: DataStore) -> bool:
+        return bool(store.limits.quota_bytes or store.limits.member_quotas.get(self._own_domain))
+
+    def _left(self, store: DataStore) -> QuotaLeft:
+        quota = self._quotas[store.feed_id]
+        left = quota_left(store, quota.used, self._own_domain, quota.earlier)
+        assert left is not None, "it has a quota"
+        return left._replace(left_bytes=left.left_bytes - quota.written_bytes)
+
+    async def _renew(self, store: DataStore) -> None:
+        """Count again if the last count is too old. In a thread: a million files, or 50,000 earlier contents, take a
+        second."""
+        quota = self._quotas[store.feed_id]
+        async with quota.lock:
+            if (began := self._clock.monotonic()) <= quota.valid_until:
+                return
+            # first, or a file that is committed during the count would be in neither figure
+            written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
+            if (state := (counted_state(self._reader, store), store.limits)) != quota.state:
+                quota.used, quota.earlier = await asyncio.to_thread(count_for, self._reader, store, self._own_domain)
+            quota.state, quota.written_bytes = state, written_bytes
+            quota.valid_until = began + max(COUNTED_SECONDS, (self._clock.monotonic() - began) / COUNT_SHARE)
 
 
 @dataclass
 class _Quota:
-    """What a DataStore's files take, counted at a moment, and what was written here since."""
+    """What a DataStore's files and earlier contents take by member, counted at a moment, and what was written here
+    since."""
 
-    used: dict[str, int]
-    written_bytes: int
-    valid_until: float  # monotonic seconds
-    with_earlier: bool  # whether earlier contents must be counted: 50,000 hold the event loop for a second
-    state: object  # what that depends on
+    used: dict[str, int] = field(default_factory=dict)
+    earlier: dict[str, int] = field(default_factory=dict)
+    state: object = None  # what those depend on
+    written_bytes: int = 0
+    valid_until: float = -math.inf  # monotonic seconds
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -194,7 +194,8 @@ class FileContents:
             more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
             if dirty is not None and more_bytes > 0 > dirty.grown_bytes:  # the quota still counts what was cut off
                 more_bytes = max(0, more_bytes + dirty.grown_bytes)
-            await self._rules.room(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed)
+            if await self._rules.room(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed):
+                await self.hold(node)  # another mount may have taken the lease meanwhile
         if size_bytes > LARGE_BYTES and node.store_id is not None:
             chunk_size = self._view.store(node.store_id).chunk_size_bytes
             if size_bytes > MAX_VERSION_PAGES * CHUNKS_PER_PAGE * chunk_size:

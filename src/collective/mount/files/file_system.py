@@ -10,7 +10,7 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -55,7 +55,7 @@ class FileSystem:
         files: OpenFiles,
         kernel_cache: KernelCache,
         now: Callable[[], float],
-        space: Callable[[], Space],
+        space: Callable[[], Awaitable[Space]],
         changes: TreeChanges | None = None,
     ) -> None:
         self._view = view

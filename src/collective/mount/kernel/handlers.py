@@ -171,9 +171,9 @@ class Operations(pyfuse3.Operations):
         """Inode numbers come from the names and live for ever; nothing is kept per lookup but what was removed."""
         self._files.forgotten(ino for ino, _ in inode_list)
 
-    @_at_once
-    def statfs(self, ctx: object) -> pyfuse3.StatvfsData:
-        space = self._files.space()
+    @_in_time
+    async def statfs(self, ctx: object) -> pyfuse3.StatvfsData:
+        space = await self._files.space()
         answer = pyfuse3.StatvfsData()
         answer.f_bsize = answer.f_frsize = BLOCK_BYTES
         answer.f_blocks = space.total_bytes // BLOCK_BYTES
