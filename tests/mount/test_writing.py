@@ -1957,3 +1957,11 @@ async def test_a_save_can_be_had_back_after_a_removal_that_expects_no_content(ho
         await alices.settled()
     removed = home.names.database.column("SELECT version_id FROM history")
     assert LOG in [*stored(home, alices).values(), *map(home.coordinator.contents.get, removed)]
+
+
+async def test_a_write_without_the_right_is_refused_while_the_database_keeps_changing(home: Home) -> None:
+    mount = await home.mount()
+    mount.committer.may_write = lambda *_: False
+    mount.writing.view.change_counter = time.monotonic_ns
+    with pytest.raises(Refused, match="has not given WRITE"):
+        await create(mount, top(mount), b"new")

@@ -240,7 +240,7 @@ class TreeView:
         """Those that this home may write to as a whole."""
         return [store for store in self._stores.values() if not store.is_deleted and self._may_write_all(store)]
 
-    def writable_store(self, node: Node, *, of_names: bool = False) -> DataStore:
+    def writable_store(self, node: Node, *, of_names: bool = False, is_retry: bool = False) -> DataStore:
         """The DataStore a node lies in, which may be changed; `of_names`: names are to be added to a directory, or
         removed. Raises: PermissionError (EPERM: a folder that only leads to DataStores), Refused (no WRITE where the
         node lies, or its key is not here)."""
@@ -249,9 +249,9 @@ class TreeView:
         store = self.store(node.store_id)
         if self._may_write_all(store) or (store.readable and self._may_write_at(store, node, of_names=of_names)):
             return store
-        if self._refreshed_at != self.change_counter():  # the right or the key may have come just now
+        if not is_retry and self._refreshed_at != self.change_counter():  # the right or the key may be new
             self.refresh()
-            return self.writable_store(node, of_names=of_names)
+            return self.writable_store(node, of_names=of_names, is_retry=True)
         raise Refused(f"{store.owner} has not given WRITE here")
 
     def check_taking(self, directory: Node, taken: Node) -> None:
