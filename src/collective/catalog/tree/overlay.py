@@ -121,17 +121,19 @@ class Overlay:
                     with suppress(NotFound, Refused):
                         self.refresh_content(override.ino)
 
-    def refresh_content(self, ino: int) -> None:
-        """Show an overridden file with the base's present content. Raises: as the base's `get`."""
-        override = self.nodes.get(ino)
-        if override is not None and override.node is not None and stat.S_ISREG(override.node.mode):
-            node = self.base.get(ino)
-            override.content = None
-            shown = override.node._replace(
-                size_bytes=node.size_bytes, version_id=node.version_id, hole_bytes=node.hole_bytes
-            )
-            if shown != override.node:  # else it stays packed
-                override.node = shown
+    def refresh_content(self, ino: int) -> Node | None:
+        """Show an overridden file with the base's present content; the override's node. Raises: as the base's `get`."""
+        if (override := self.nodes.get(ino)) is None:
+            return None
+        before = override.node
+        if before is None or not stat.S_ISREG(before.mode):
+            return before
+        node = self.base.get(ino)
+        override.content = None
+        shown = before._replace(size_bytes=node.size_bytes, version_id=node.version_id, hole_bytes=node.hole_bytes)
+        if shown != before:  # else it stays packed
+            override.node = shown
+        return shown
 
     def _forget(self, override: Override) -> None:
         match override:
@@ -210,7 +212,7 @@ class Overlay:
         """Where the content is the base's, so is its size: others may have written since the inode was overridden."""
         if override.content is None:
             with suppress(NotFound, Refused):
-                self.refresh_content(override.ino)
+                return self.refresh_content(override.ino)
         return override.node
 
     def standing_again(self, ino: int) -> Node | None:
