@@ -29,7 +29,7 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
+from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, ROUND_SECONDS, NodeDrain
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -112,6 +112,16 @@ async def fill(node: RunningNode, count: int) -> dict[bytes, Path]:
         await node.store.put(chunk.id, chunk.encrypted)
         files[chunk.id] = node.folder / "chunks" / chunk.id.hex()[:2] / f"{chunk.id.hex()}-{len(chunk.encrypted)}"
     return dict(sorted(files.items()))
+
+
+async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:
+    """Each portion takes a minute here; only those of the last minute wait for the next round."""
+    ids = list(await fill(home.first, 3 * CHUNKS_AT_ONCE + 1))
+    home.drain.clock = Mock(monotonic=lambda: home.second.store.status().chunk_count / CHUNKS_AT_ONCE * ROUND_SECONDS)
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert all(map(home.second.store.has, ids))
+    assert list(filter(home.first.store.has, ids)) == ids[2 * CHUNKS_AT_ONCE :]
 
 
 async def test_room_is_limited_after_a_refusal_or_a_lasting_outage(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -120,21 +121,32 @@ class NodeDrain:
 
     async def _move_all(self, node: NodeRecord, *, is_leaving: bool) -> None:
         """Delete what other nodes have; of one that is leaving, copy the rest. Raises: Full, Unreachable."""
-        others, after, moved = self._others({str(node.address)}), b"", 0
+        others, has_moved = self._others({str(node.address)}), False
         obstacle: Unreachable | None = None
+        async for portion in self._portions(node, twice=is_leaving):
+            if (str(node.address) in self.nodes.draining) != is_leaving:
+                return
+            try:
+                has_moved |= bool(await self.move(node, portion, others, None if is_leaving else node))
+            except UnreadableChunks as error:
+                obstacle = error.bare()
+        if obstacle is not None:
+            raise obstacle
+        if has_moved and is_leaving and not await self.nodes.chunks_after(node, b""):
+            self.observer.info("node.emptied", node=str(node.address))
+
+    async def _portions(self, node: NodeRecord, *, twice: bool) -> AsyncIterator[Chunks]:
+        """A node's chunks. `twice`: each portion again a minute later, as long as new ones follow. A round over a
+        large disk takes days, and frees it as it goes."""
+        after, again = b"", deque[tuple[float, Chunks]]()
         while chunks := await self.nodes.chunks_after(node, after):
             after = chunks[-1][0]
             for portion in by_count(chunks, CHUNKS_AT_ONCE):
-                if (str(node.address) in self.nodes.draining) != is_leaving:
-                    return
-                try:
-                    moved += len(await self.move(node, portion, others, None if is_leaving else node))
-                except UnreadableChunks as error:
-                    obstacle = error.bare()
-        if moved and is_leaving:
-            self.observer.info("node.emptied", node=str(node.address), chunks=moved)
-        if obstacle is not None:
-            raise obstacle
+                while again and again[0][0] <= self.clock.monotonic():
+                    yield again.popleft()[1]
+                yield portion
+                if twice:
+                    again.append((self.clock.monotonic() + ROUND_SECONDS, portion))
 
     async def move(
         self, node: NodeRecord, chunks: Chunks, others: Sequence[NodeRecord], target: NodeRecord | None = None
