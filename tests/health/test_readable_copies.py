@@ -225,3 +225,8 @@ def test_no_loss_is_called_survivable_on_a_silent_node(alice: Catalog) -> None:
     assert not counted(alice, [SILENT_NODE], bob=State.ALIVE, carol=State.ALIVE).survives
     reach = Reach(frozenset({ALICE, CAROL}), frozenset({ALICE, CAROL}), {BOB: [f"node-01@{BOB}"]}, frozenset())
     assert not assess(alice, store_of(alice), reach, HealthHistory()).survives
+
+
+def test_no_loss_is_called_survivable_on_a_home_that_left(alice: Catalog) -> None:
+    report = status_service(alice).document([ANSWERS], peers(bob=State.LEFT, carol=State.ALIVE))
+    assert report["datastores"][0]["survives"] == "no home (12 files have no second copy)"

@@ -40,6 +40,9 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
             findings.insert(0, stopped)
         document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
         document["notes"] = [one for one in document["notes"] if one["kind"] != "no-storage"]
+        for store in document["datastores"]:
+            if store["survives"].startswith("any"):  # only a running coordinator knows which homes have left
+                store["survives"] = ""
     return _complete(document)
 
 

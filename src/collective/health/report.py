@@ -12,6 +12,7 @@ from collective.catalog import Catalog
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.retention.overflow import Elsewhere, elsewhere
+from collective.gossip import State
 from collective.health.component_findings import (
     certificate_findings,
     checking_findings,
@@ -167,7 +168,8 @@ class StatusService:
         awaited = unregistered_nodes(self.catalog.reader, self.nodes) if is_starting else set()
         stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers, awaited)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
-        return [assess(self.catalog, store, reach, self.history) for store in stores if not store.is_deleted]
+        left = {domain for domain, peer in peers.items() if peer.state is State.LEFT}
+        return [assess(self.catalog, store, reach, self.history, left) for store in stores if not store.is_deleted]
 
     def _asleep(self, nodes: Sequence[NodeRecord], of_others: Mapping[str, Sequence[str]]) -> frozenset[str]:
         """The machines that may be off at times, the silent nodes of such members, and each home while only such nodes

@@ -87,13 +87,14 @@ class StoreSafety:
     below_target_now: int | None  # the same at homes that answer now; None when it is not known: no home answers
     unreadable_now: int | None  # files without a copy there
     away: tuple[str, ...]  # members that hold some and do not answer, or have a node that does not
-    files_by_copies: Mapping[int, int]  # without the copies at members that were silent for long
+    files_by_copies: Mapping[int, int]  # without the copies at members that left, or were silent for long
     copies_by_member: Mapping[str, int]  # versions, old ones included
     backup_at: float | None  # seconds since 1970; None: no backup
     recovery_copies: Mapping[str, int]  # at other homes than the owner's, of each thing that its recovery needs
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
     counts_on_suspect_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
+    is_orphaned: bool  # its owner was removed: it may be lost with its last reader, however many copies it has
 
     @property
     def path(self) -> str:
@@ -108,14 +109,14 @@ class StoreSafety:
 
     @property
     def survives(self) -> str:
-        """The loss of what; "" while nothing is stored in chunks, or it depends on a disk that may be dead."""
+        """The loss of what; "" while nothing is stored in chunks, it has no owner, or its disks may be dead."""
         if not self.files_by_copies:
             return ""
         least = min(self.files_by_copies)
         if least <= 1:
             few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
             return f"no home ({_files_have(few)} no second copy)"
-        if self.counts_on_suspect_disks:
+        if self.counts_on_suspect_disks or self.is_orphaned:
             return ""
         rarest, copies = min(self.recovery_copies.items(), key=lambda item: item[1])
         count = min(least - 1, copies or least)
@@ -134,8 +135,10 @@ class StoreSafety:
             return None
 
 
-def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: HealthHistory) -> StoreSafety:
-    """The first time it counts all files of the DataStore: not for event loops."""
+def assess(
+    catalog: Catalog, store: DataStore, reach: Reach | None, history: HealthHistory, left: Set[str] = frozenset()
+) -> StoreSafety:
+    """`left`: members that left the federation. The first time it counts all files: not for event loops."""
     reader = catalog.reader
     holds_backups = store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
     counts = catalog.file_counts.of(store.feed_id, with_times=holds_backups)
@@ -151,7 +154,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         below_now = counts.versions_with_fewer(store.replicas, reach.surely) if away else below
         unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
         at_most = counts.versions_with_fewer(1, reach.surely - reach.failing) if below_now or reach.failing else 0
-    heard_lately = members - set(history.long_silent())
+    heard_lately = members.difference(history.long_silent(), left)
     lost = held.keys() & heard_lately & set(reported_lost(reader, catalog.clock.wall()))
     silent_nodes = {domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes}
     return StoreSafety(
@@ -169,6 +172,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         unreadable_at_most=at_most,
         silent_nodes=silent_nodes,
         counts_on_suspect_disks=bool(silent_nodes or lost) or reader.own_domain in away,
+        is_orphaned=store.owner in reader.removed_members(),
     )
 
 
