@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from support.catalogs import TestFederation, put_versions
@@ -230,3 +230,10 @@ def test_no_loss_is_called_survivable_on_a_silent_node(alice: Catalog) -> None:
 def test_no_loss_is_called_survivable_on_a_home_that_left(alice: Catalog) -> None:
     report = status_service(alice).document([ANSWERS], peers(bob=State.LEFT, carol=State.ALIVE))
     assert report["datastores"][0]["survives"] == "no home (12 files have no second copy)"
+
+
+def test_a_report_counts_each_datastore_once(alice: Catalog) -> None:
+    """While many files change, each count reads them all."""
+    with patch.object(alice.file_counts, "of", wraps=alice.file_counts.of) as count:
+        status_service(alice).document([ANSWERS], peers(bob=State.ALIVE))
+    assert count.call_count == 1

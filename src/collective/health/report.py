@@ -152,7 +152,7 @@ class StatusService:
             "datastores": [self._store(safety, unchecked, moved) for safety in stores],
             "pledges": pledges_document(writer, self.pledge()),
             "returning_space": self.returning.document(),
-            "transfers": self._transfers(),
+            "transfers": self._transfers(own_stores),
             "certificate_ends": ends["coordinator"],
             "certificates": ends,
             "admits_members": reader.root_state().signer,
@@ -231,9 +231,9 @@ class StatusService:
             ],
         }
 
-    def _transfers(self) -> list[dict[str, object]]:
+    def _transfers(self, assessed: Iterable[StoreSafety]) -> list[dict[str, object]]:
         """The copies of this home's files that other members still have to get."""
-        files, left = copies_under_way(self.catalog, self.catalog.reader.own_datastores())
+        files, left = copies_under_way(self.catalog, self.catalog.reader.own_datastores(), assessed)
         return [
             {"member": one, "files": files[one], "left_bytes": left[one], "reason": self.copies.reasons.get(one, "")}
             for one in sorted(files.keys() - {self.catalog.own_domain})
@@ -252,8 +252,8 @@ class StatusService:
             "strategy": feed_pb2.Strategy.Name(feed_pb2.Strategy.ValueType(store.strategy)).lower(),
             "replicas": store.replicas,
             "readable": store.readable,
-            "files": safety.files,
-            "size_bytes": safety.size_bytes,
+            "files": safety.counts.files,
+            "size_bytes": safety.counts.size_bytes,
             "below_target": safety.below_target,
             "healthy": safety.below_target == 0 and not being_checked,
             "being_checked": being_checked,

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore, Reader
+from collective.catalog.file_counts import StoreCounts
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
@@ -81,8 +82,7 @@ class StoreSafety:
     members that could not show what they hold."""
 
     store: DataStore
-    files: int
-    size_bytes: int
+    counts: StoreCounts
     below_target: int  # files with fewer copies than asked for
     below_target_now: int | None  # the same at homes that answer now; None when it is not known: no home answers
     unreadable_now: int | None  # files without a copy there
@@ -103,7 +103,7 @@ class StoreSafety:
     @property
     def available(self) -> bool | None:
         """Whether all of its files can be read now; None when it is not known."""
-        if not self.files:
+        if not self.counts.files:
             return True
         return None if self.unreadable_now is None else self.unreadable_now == 0
 
@@ -159,8 +159,7 @@ def assess(
     silent_nodes = {domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes}
     return StoreSafety(
         store=store,
-        files=counts.files,
-        size_bytes=counts.size_bytes,
+        counts=counts,
         below_target=below,
         below_target_now=below_now,
         unreadable_now=unreadable,
@@ -192,15 +191,19 @@ def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, o
     return {what: count for what, count in copies.items() if count is not None}
 
 
-def copies_under_way(catalog: Catalog, stores: Iterable[DataStore]) -> tuple[Counter[str], Counter[str]]:
-    """(versions, plain bytes) that each member lacks and will get. Not for event loops.
+def copies_under_way(
+    catalog: Catalog, stores: Iterable[DataStore], assessed: Iterable[StoreSafety] = ()
+) -> tuple[Counter[str], Counter[str]]:
+    """(versions, plain bytes) that each member lacks and will get; it counts those not `assessed`. Not for event loops.
 
     Nobody sends a version that is not live, or has no holder or no owner. Without the key this home cannot tell which
     are live: it counts what it holds or lacks itself, and the owner withdraws the others (`withdraw_unnamed`).
     """
     versions, size_bytes, members = Counter[str](), Counter[str](), catalog.reader.active_members()
+    counted = {safety.store.feed_id: safety.counts for safety in assessed}
     for store in (one for one in stores if one.owner in members):
-        for (holders, lacking, is_live), group in catalog.file_counts.of(store.feed_id).copies.items():
+        counts = counted.get(store.feed_id) or catalog.file_counts.of(store.feed_id)
+        for (holders, lacking, is_live), group in counts.copies.items():
             if holders and (is_live if store.readable else catalog.own_domain in holders | lacking):
                 versions.update(dict.fromkeys(lacking, group.versions))
                 size_bytes.update(dict.fromkeys(lacking, group.lacking_bytes))
