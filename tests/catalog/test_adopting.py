@@ -30,9 +30,10 @@ from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
-from collective.core.errors import Conflict, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.purge import PurgeService
+from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
@@ -461,3 +462,14 @@ def test_the_search_for_lost_copies_does_not_read_the_purged_ones(world: World) 
         overflow.elsewhere(world.carol.writer)
         connection.set_progress_handler(None, 0)
     assert 0 < step.call_count < 5 * len(films)
+
+
+async def test_an_adopter_asks_for_pages_also_where_the_adoption_is_not_known_yet(world: World) -> None:
+    """Without storage he is offered no copy, and needs them to forward one."""
+    world.remove_alice()
+    world.adopt(world.bob)
+    asked = AsyncMock(side_effect=NotFound("no such version here for you"))
+    await PageRecovery(world.bob, Mock(fetch_pages=asked)).tick(0)
+    assert {(CAROL, world.old.feed_id, film) for film in world.films} <= {
+        call.args[:3] for call in asked.call_args_list
+    }

@@ -25,6 +25,7 @@ from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.committed_tree import CHILDREN
+from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -57,6 +58,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         definition.adopted_whole = True
         writer.publish(definition)
         grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
+        want_pages(writer)  # an owner without room needs them to forward what others hold
 
 
 def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:

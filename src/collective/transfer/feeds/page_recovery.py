@@ -1,7 +1,7 @@
 """Fetches lists of chunks that a lost database had: the chunks are still on the disks, their lists at other holders.
 It asks for those that `page_backup` did not restore.
 
-This happens after a new epoch opened or versions were returned, and again after a round that could not reach all
+This happens after a new epoch, an adoption or the return of versions, and again after a round that could not reach all
 members. If no member has the list of a version, this home states that version as lost.
 """
 
@@ -83,4 +83,8 @@ class PageRecovery:
             if [page_name(page) for page in pages] == names:
                 await self.catalog.change(holdings.put_pages, dict(zip(names, pages, strict=True)))
                 return True
+        store = reader.store(store_id)
+        old = reader.find_store(store.adopts)
+        if reached and old and reader.could_adopt(store.owner, old):  # the holders may not know of the adoption yet
+            return await self.fetch(old.feed_id, version_id, names, absent)
         return False if reached else None
