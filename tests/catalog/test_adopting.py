@@ -30,7 +30,7 @@ from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
-from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.purge import PurgeService
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -473,3 +473,16 @@ async def test_an_adopter_asks_for_pages_also_where_the_adoption_is_not_known_ye
     assert {(CAROL, world.old.feed_id, film) for film in world.films} <= {
         call.args[:3] for call in asked.call_args_list
     }
+
+
+def test_a_tree_is_not_adopted_while_another_home_has_later_changes(world: World) -> None:
+    """Unless that home turns out to have lost them."""
+    world.remove_alice()
+    head = world.bob.reader.head(world.old.feed_id).position()
+    head.seq += 1
+    world.carol.writer.publish(feed_pb2.Holding(feed_id=world.old.feed_id, by_name=True, head=head))
+    world.federation.sync()
+    with pytest.raises(Misconfigured, match=f"carol@{FEDERATION} has later changes"):
+        world.adopt(world.bob)
+    world.bob.writer.member_responses.present_heads = lambda: {CAROL: {}}
+    assert world.adopt(world.bob).adopted_whole

@@ -18,6 +18,7 @@ from shlex import quote
 
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
 from collective.catalog.feeds import store_keys
+from collective.catalog.feeds.followers import followers_ahead
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_nothing_opens
@@ -167,6 +168,11 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
         raise Misconfigured(
             f"{shown} is incomplete here: its snapshot has not arrived",
             "start the homes that have copies, or adopt it at a home that shows all its files",
+        )
+    if ahead := followers_ahead(writer, old):
+        raise Misconfigured(
+            f"{shown} is outdated here: {member_identity(ahead[0])} has later changes",
+            f"try again when that home is connected; if it is gone for good: collective federation remove {ahead[0]}",
         )
     feed = reader.feed(old.feed_id)
     if not old.readable or feed is None or feed.opened_seq < feed.head.seq:

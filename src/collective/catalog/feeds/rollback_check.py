@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -48,6 +48,8 @@ class Responses:
         self.contacts: set[str] = set()  # members that something was sent to
         self.contacts_lock = threading.Lock()
         self.heads: dict[tuple[str, bytes], int] = {}  # (member, feed) -> the highest seq they reported
+        # of the members that are connected: feed -> (epoch number, seq) that they have now; gossip provides it
+        self.present_heads: Callable[[], Mapping[str, Mapping[bytes, tuple[int, int]]]] = dict
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened

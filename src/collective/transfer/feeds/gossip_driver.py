@@ -110,6 +110,12 @@ class GossipDriver:
         self.answer_times = self._dial.answer_times
         self._reasons: dict[str, str] = {}
         self._left, self._drained = False, asyncio.Event()
+        self._catalog.writer.member_responses.present_heads = self._present_heads
+
+    def _present_heads(self) -> dict[str, dict[bytes, tuple[int, int]]]:
+        """May be called from any thread."""
+        peers = self._engine.membership.peers.copy()
+        return {domain: peer.known for domain, peer in peers.items() if peer.compared and peer.state in REACHABLE}
 
     def states(self, *, with_lag: bool = True) -> dict[str, PeerState]:
         """The state of every other member as this one sees it. `with_lag` compares each feed for each member."""

@@ -1,0 +1,27 @@
+"""How far other members have a store feed. Once its owner is removed, they alone can tell where it ends."""
+
+from __future__ import annotations
+
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
+
+
+def followers_ahead(writer: FeedWriter, store: DataStore) -> list[str]:
+    """Members with entries that can still come here. Of one that is away its last `Holding` statement tells."""
+    if writer.is_forked(store.feed_id):
+        return []
+    reader, head, now = writer.reader, writer.reader.head(store.feed_id), writer.clock.wall()
+    rows = writer.database.rows(
+        "SELECT domain, epoch_number, followed_seq FROM holdings WHERE feed_id = ?", store.feed_id
+    )
+    heads = {domain: (epoch, seq) for domain, epoch, seq in rows} | _present_heads(writer, store)
+    others = heads.keys() & (reader.active_members().keys() - {writer.own_domain})
+    return sorted(
+        one for one in others if heads[one] > (head.epoch_number, head.seq) and reader.may_follow(one, store, now)
+    )
+
+
+def _present_heads(writer: FeedWriter, store: DataStore) -> dict[str, tuple[int, int]]:
+    """(epoch number, seq) by connected member."""
+    present = writer.member_responses.present_heads()
+    return {domain: heads.get(store.feed_id, (0, 0)) for domain, heads in present.items()}
