@@ -25,12 +25,14 @@ from collective.catalog.adopted_datastores import adopt_datastore, adoptable_fro
 from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import DataStore
-from collective.catalog.purge import purge, release_purged
+from collective.catalog.purge import copies_here, purge, release_purged
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.health.history import HealthHistory
+from collective.health.store_safety import assess
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.purge import PurgeService
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -486,3 +488,15 @@ def test_a_tree_is_not_adopted_while_another_home_has_later_changes(world: World
         world.adopt(world.bob)
     world.bob.writer.member_responses.present_heads = lambda: {CAROL: {}}
     assert world.adopt(world.bob).adopted_whole
+
+
+def test_copies_do_not_count_at_a_home_that_lacks_the_snapshot(world: World) -> None:
+    """Its statements stand, though its disk may be new."""
+    bob, store_id = world.bob, world.old.feed_id
+    holdings.hold(bob.writer, store_id, world.films)
+    world.remove_alice()
+    bob.database.execute("UPDATE feeds SET dropped_seq = 2 WHERE feed_id = ?", store_id)
+    for seq, alone, counted in ((2, 0, {CAROL: 3}), (1, 3, {})):
+        bob.writer.member_responses.present_heads = Mock(return_value={CAROL: {store_id: (1, seq)}})
+        assert copies_here(bob.writer, world.old, set())[2] == alone
+        assert assess(bob, world.old, None, HealthHistory()).copies_by_member == counted

@@ -6,6 +6,7 @@ import json
 from collections.abc import Container, Iterator, Set
 
 from collective.catalog.adopted_datastores import VERSIONS_AT_ONCE, adoptable_from, adoptions_of, release_replaced
+from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import HELD_ELSEWHERE, SNAPSHOT_VERSIONS, STATED_HERE, lose, snapshot_versions
 from collective.catalog.key_backups import recovery_notices
@@ -91,7 +92,7 @@ def copies_here(writer: FeedWriter, store: DataStore, unconfirmed: Set[str]) -> 
         " WHERE v.feed_id = ?3 AND NOT v.released AND (s.held IS NOT NULL OR v.writer = ?1)"
         f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS})",
         writer.own_domain,
-        json.dumps(sorted(unconfirmed)),
+        json.dumps(sorted(unconfirmed | followers_without_snapshot(writer, store))),
         store.feed_id,
     )
     return int(versions), int(size_bytes), int(alone)

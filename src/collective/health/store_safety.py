@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore, Reader
+from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.file_counts import StoreCounts
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
@@ -143,6 +144,7 @@ def assess(
     holds_backups = store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
     counts = catalog.file_counts.of(store.feed_id, with_times=holds_backups)
     members = reader.active_members().keys() - failed_members(catalog.writer)
+    members -= followers_without_snapshot(catalog.writer, store)
     totals = copy_totals(reader, "domain", store_id=store.feed_id)
     held = {domain: copies.held for domain, copies in totals.items() if copies.held and domain in members}
     below = counts.versions_with_fewer(store.replicas, members)
