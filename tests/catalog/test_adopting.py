@@ -32,6 +32,7 @@ from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.health.history import HealthHistory
+from collective.health.space import removed_member_notes
 from collective.health.store_safety import assess
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.purge import PurgeService
@@ -500,3 +501,12 @@ def test_copies_do_not_count_at_a_home_that_lacks_the_snapshot(world: World) -> 
         bob.writer.member_responses.present_heads = Mock(return_value={CAROL: {store_id: (1, seq)}})
         assert copies_here(bob.writer, world.old, set())[2] == alone
         assert assess(bob, world.old, None, HealthHistory()).copies_by_member == counted
+
+
+def test_a_host_without_read_is_not_told_to_adopt_what_is_adopted(world: World) -> None:
+    revoke(world.alice.writer, b"/media", [], f"carol@{FEDERATION}", now=0)
+    world.federation.sync()
+    world.remove_alice()
+    assert list(removed_member_notes(world.carol.writer))
+    world.adopt(world.bob)
+    assert not list(removed_member_notes(world.carol.writer))

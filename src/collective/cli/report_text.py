@@ -110,11 +110,10 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
         return []
     pledged = f" of {format_size(shared['pledged_bytes'])} pledged" if shared["pledged_bytes"] else ", none offered now"
     lines = [f"  for others  {format_size(shared['given_bytes'])}{pledged}"]
-    lines += [
-        f"    {row['member']}  {format_size(row['given_bytes'])} here; {format_size(row['used_bytes'])} of yours there,"
-        f" {format_size(row['pledged_bytes'])} pledged"
-        for row in shared["members"]
-    ]
+    for row in shared["members"]:
+        there = f"{format_size(row['used_bytes'])} of yours there, {format_size(row['pledged_bytes'])} pledged"
+        rest = "removed; the figure may include files that were adopted" if row.get("removed") else there
+        lines.append(f"    {row['member']}  {format_size(row['given_bytes'])} here; {rest}")
     total, summed = shared["given_bytes"], sum(row["given_bytes"] for row in shared["members"])
     if total < summed and format_size(total) != format_size(summed):
         lines.append("    a member's figure counts each version whole; the total counts once what they have in common")

@@ -311,7 +311,7 @@ class StatusService:
         yield from authority_findings(reader, self.history.missed_seconds, outdated, now)
         yield from invited_notes(writer, invited)
         yield from full_member_notes(reader)
-        yield from removed_member_notes(reader)
+        yield from removed_member_notes(writer)
         yield from other_homes_notes(reader, now)
 
     def _own_findings(self) -> Iterable[Finding]:

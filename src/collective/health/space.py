@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from collective.catalog import Catalog, Reader
+from collective.catalog import Catalog
+from collective.catalog.adopted_datastores import adoptions_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here
 from collective.catalog.queries.copy_totals import copy_totals
@@ -95,12 +96,12 @@ class ReturningSpace:
                 )
 
 
-def removed_member_notes(reader: Reader) -> Iterator[Finding]:
+def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:
     """Copies here of removed members' DataStores that are neither adopted nor purged."""
+    reader, held = writer.reader, Counter[str]()
     removed, here = reader.removed_members(), copy_totals(reader, "feed_id", domain=reader.own_domain)
-    held = Counter[str]()
-    for store in reader.datastores():
-        if store.owner in removed and not store.is_hidden and store.feed_id in here:
+    for store in (one for one in reader.datastores() if one.owner in removed and one.feed_id in here):
+        if not store.is_hidden and not any(one.adopted_whole for one in adoptions_of(writer, store)):
             held[store.owner] += here[store.feed_id].held_bytes
     for domain, size_bytes in sorted((+held).items()):
         yield Finding(
@@ -123,11 +124,12 @@ def pledges_document(writer: FeedWriter, pledged_bytes: int) -> dict[str, object
     members = [
         {
             "member": member_identity(member.domain),
+            "removed": member.removed,
             "pledged_bytes": member.record.pledge_bytes if member.record else 0,
             "given_bytes": given.get(member.domain, 0),
             "used_bytes": there[member.domain].held_bytes if member.domain in there else 0,
         }
         for member in writer.reader.members()
-        if member.domain != own and (not member.removed or member.domain in given)
+        if member.domain != own and (not member.removed or given.get(member.domain))
     ]
     return {"pledged_bytes": pledged_bytes, "given_bytes": hosted_here(writer), "members": members}
