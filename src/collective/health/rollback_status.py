@@ -46,7 +46,7 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
         yield Finding(
             "warning",
             "this home is checking which lists of chunks its database lacks, and fetches them from the other homes;"
-            " until then its own copies of those files cannot be read without these homes",
+            " until then it cannot read those files without these homes, or copy them to others",
             "leave the coordinator running; a home that is away and has copies has to come back",
             "lists-of-chunks",
         )
