@@ -26,6 +26,7 @@ from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import DataStore
 from collective.catalog.purge import copies_here, purge, release_purged
+from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
@@ -510,3 +511,10 @@ def test_a_host_without_read_is_not_told_to_adopt_what_is_adopted(world: World) 
     assert list(removed_member_notes(world.carol.writer))
     world.adopt(world.bob)
     assert not list(removed_member_notes(world.carol.writer))
+
+
+def test_nobody_is_told_to_ask_a_removed_owner_for_a_grant(world: World) -> None:
+    world.remove_alice()
+    with pytest.raises(Refused) as refused:
+        check_readable(world.dave.reader.store(world.old.feed_id), world.dave.own_domain)
+    assert "datastore adopt" in refused.value.hint

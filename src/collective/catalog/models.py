@@ -5,13 +5,16 @@ from __future__ import annotations
 import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from shlex import quote
 from typing import NamedTuple
 
 from cryptography import x509
 
+from collective.core.address import member_identity
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
 from collective.wire import control_pb2, feed_pb2
 
+ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
 DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not know that shows them there, empty
 
 
@@ -57,6 +60,14 @@ class DataStore:
     adopts: bytes = b""  # the id of a removed member's DataStore whose files are in this one …
     adopted_whole: bool = False  # … all of them
     is_hidden: bool = False  # adopted, or purged here; or another member is still adopting files into it
+    is_orphaned: bool = False  # its owner was removed
+
+    def grant_hint(self, rights: str, domain: str) -> str:
+        """How a member gets rights in it."""
+        if self.is_orphaned:
+            return ORPHANED_HINT
+        command = f"collective datastore grant {quote(path_text(self.path))} {rights} {member_identity(domain)}"
+        return f"{self.owner} gives it: {command}"
 
     @property
     def is_being_adopted(self) -> bool:

@@ -95,7 +95,6 @@ class StoreSafety:
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
     counts_on_suspect_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
-    is_orphaned: bool  # its owner was removed: it may be lost with its last reader, however many copies it has
 
     @property
     def path(self) -> str:
@@ -117,7 +116,7 @@ class StoreSafety:
         if least <= 1:
             few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
             return f"no home ({_files_have(few)} no second copy)"
-        if self.counts_on_suspect_disks or self.is_orphaned:
+        if self.counts_on_suspect_disks or self.store.is_orphaned:  # the latter is lost with its last reader
             return ""
         rarest, copies = min(self.recovery_copies.items(), key=lambda item: item[1])
         count = min(least - 1, copies or least)
@@ -173,7 +172,6 @@ def assess(
         unreadable_at_most=at_most,
         silent_nodes=silent_nodes,
         counts_on_suspect_disks=bool(silent_nodes or lost) or reader.own_domain in away,
-        is_orphaned=store.owner in reader.removed_members(),
     )
 
 

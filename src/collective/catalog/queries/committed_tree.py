@@ -17,7 +17,6 @@ from collective.catalog.models import DataStore, Inline, Node, VersionReference,
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, located
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import member_identity
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import CHUNK_SIZE_BACKUP_BYTES
 from collective.wire import feed_pb2
@@ -253,10 +252,7 @@ def check_readable(store: DataStore, own_domain: str) -> DataStore:
     """The DataStore itself. Raises: Refused, where this home does not have its key."""
     if not store.readable:
         path = store.path.decode(errors="replace")
-        raise Refused(
-            f"{path} of {store.owner} cannot be read from here",
-            f"{store.owner} gives it: collective datastore grant {quote(path)} read {member_identity(own_domain)}",
-        )
+        raise Refused(f"{path} of {store.owner} cannot be read from here", store.grant_hint("read", own_domain))
     return store
 
 

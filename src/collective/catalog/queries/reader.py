@@ -174,6 +174,7 @@ class Reader:
         )
         stores: list[DataStore] = []
         prefixes: set[int] = set()
+        removed = self.removed_members()
         for feed_id, owner, definition_bytes, number in rows:
             definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
             stores.append(
@@ -192,6 +193,7 @@ class Reader:
                     limits=limits_of(definition),
                     adopts=definition.adopts,
                     adopted_whole=definition.adopted_whole,
+                    is_orphaned=owner in removed,
                 )
             )
             prefixes.add(stores[-1].inode_prefix)

@@ -8,6 +8,7 @@ from shlex import quote
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import ORPHANED_HINT
 from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.rights import Revocation, check_may_share, revoke
@@ -71,7 +72,9 @@ class GrantService:
         may, now = self.catalog.reader.may, self.catalog.clock.wall()
         verdict = await asyncio.to_thread(may, subject, request.right, store.feed_id, inside, now=now)
         remedy = ""
-        if not verdict.allowed:
+        if not verdict.allowed and store.is_orphaned:
+            remedy = ORPHANED_HINT
+        elif not verdict.allowed:
             right = feed_pb2.Right.Name(request.right).lower()
             line = f"collective datastore grant {quote(shown(request.path))} {right} {quote(request.subject)}"
             at_home = store.owner == self.own_address.domain

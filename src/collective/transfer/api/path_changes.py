@@ -17,7 +17,6 @@ import stat
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from shlex import quote
 
 from blake3 import blake3
 
@@ -27,7 +26,7 @@ from collective.catalog.requests import planners, versions
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import FederatedAddress, member_identity
+from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named, shown
@@ -181,7 +180,7 @@ class PathChangeService:
             raise Refused(
                 f"{shown(store.path)} cannot be read from here: only new files of up to 4 KiB can be put into it,"
                 " at its top",
-                f"its owner gives more: {self._grant_line(store, 'read,write')}",
+                store.grant_hint("read,write", self.own_address.domain),
             )
         numbers = inode_numbers.take_some(self.catalog.writer, store.feed_id, 1)
         operation = feed_pb2.TreeOperation(
@@ -325,17 +324,12 @@ class PathChangeService:
                 return [source, path] if request.HasField("move_path") else [path]
         return [source]
 
-    def _grant_line(self, store: DataStore, rights: str) -> str:
-        """What the owner types to give this home rights."""
-        path = quote(shown(store.path))
-        return f"collective datastore grant {path} {rights} {member_identity(self.own_address.domain)}"
-
     def _check_may_write(self, store: DataStore, path: bytes) -> None:
         """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
         if not self.numbers.may_write(store, path):
             raise Refused(
                 f"{self.own_address.domain} may not write to {shown(store.path)} of {store.owner}",
-                f"its owner gives it: {self._grant_line(store, 'write')}",
+                store.grant_hint("write", self.own_address.domain),
             )
 
     def _check_quota(self, store: DataStore, standing: Node | None, size_bytes: int) -> None:

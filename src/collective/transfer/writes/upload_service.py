@@ -10,14 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from itertools import takewhile
-from shlex import quote
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
 from collective.catalog.hosted import offered_by
 from collective.catalog.proofs import failed_members
 from collective.catalog.snapshots.kept import hosted_copies
-from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
 from collective.core.pacing import Waiters
@@ -53,9 +51,9 @@ class UploadService:
         chunk_size = store.chunk_size_bytes
         key = self.catalog.reader.store_key(store.key_name)
         if key is None and size_bytes > INLINE_LIMIT_BYTES:
-            path = quote(store.path.decode(errors="replace"))
-            grant = f"collective datastore grant {path} read {member_identity(self.catalog.own_domain)}"
-            raise Refused("this home does not hold the DataStore's key", f"its owner gives it: {grant}")
+            raise Refused(
+                "this home does not hold the DataStore's key", store.grant_hint("read", self.catalog.own_domain)
+            )
         reply = control_pb2.BeginUploadReply(
             store_id=store.feed_id,
             store_secret=self.store_secret(store.feed_id),
