@@ -155,3 +155,38 @@ def test_the_lost_snapshot_of_an_absent_owner_holds_up_no_recovery(federation: F
     federation.connected()
     carol.stop()
     recover_without_database(carol)
+
+
+@pytest.mark.byhand
+def test_hosts_look_after_the_copies_of_a_removed_member(federation: Federation, tmp_path: Path) -> None:
+    """They find a film again after a lost database, and the snapshot outlives one disk after the other."""
+
+    def held(home: Home) -> int:
+        with closing(Reader.open(home.path / "catalog.db", f"{home.name}.media.collective")) as reader:
+            return int(reader.database.value("SELECT count(*) FROM held"))
+
+    carol, alice, bob = federation.found("carol"), federation.join("alice"), federation.join("bob")
+    fold_often(alice)
+    for home in (carol, alice, bob):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "3")
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    (tmp_path / "film").write_bytes(b"a film" * 10_000)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    for number in range(9):
+        alice.ok("mkdir", f"/media/{number}")
+    wait_for(lambda: told(bob, "snapshot.dropped") and told(carol, "snapshot.dropped"), "truncation", DROP_SECONDS)
+    alice.stop()
+    carol.ok("federation", "remove", "alice", "--now")
+    bob.stop()
+    recover_without_database(bob)
+    wait_for(lambda: held(bob) == 3, "bob to find the film and the snapshot")
+    for home in (bob, carol):
+        home.stop()
+        shutil.rmtree(home.path / "storage" / "chunks")
+        home.start()
+        wait_for(lambda home=home: held(home) == 2, "the snapshot to be fetched", 80)
+    bob.stop()
+    recover_without_database(bob)
+    wait_for(lambda: bob.run("ls", "/media/8").code == 0, "bob to list it")

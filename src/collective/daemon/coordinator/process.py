@@ -194,6 +194,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     yield at_changes(catalog, "adoption", lambda now: parts.commands.adopt_inherited(), 1.0)
     yield periodically(catalog, "node drain", storage.drain.tick, 4.0)
     yield periodically(catalog, "pins", storage.kept_copies.tick, 8.0)
+    yield periodically(catalog, "orphaned copies", storage.orphaned_copies.tick, 8.0)
     yield periodically(catalog, "popular copies", lambda now: storage.popular_copies.tick(), 60.0)
     yield periodically(catalog, "storage tiers", lambda now: storage.tiers.tick(), 60.0)
 

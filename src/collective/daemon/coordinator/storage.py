@@ -30,6 +30,7 @@ from collective.transfer.replicas.kept_copies import KeptCopies, PopularCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
+from collective.transfer.replicas.orphaned_copies import OrphanedCopies
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.sender import ReplicaSender
@@ -75,6 +76,7 @@ class Storage:
         unconfirmed = partial(unconfirmed_members, catalog, coordinators, present, self.chunk_repair.has_compared)
         self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain, unconfirmed)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
+        self.orphaned_copies = OrphanedCopies(catalog, self.kept_copies)
         self.popular_copies = PopularCopies(
             catalog, nodes, self.kept_copies, partial(keeps_popular_files, context.config.datastores)
         )

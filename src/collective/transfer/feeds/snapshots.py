@@ -244,6 +244,12 @@ class SnapshotTaker:
             raise NotFound("the key of that DataStore is not here")
         reader, own = self.catalog.reader, self.catalog.own_domain
         named = [peer, *reader.holders(offer.store_id, layout.version_id), offer.owner, *layout.members]
+        named += reader.database.column(  # member feeds also name the copies that were made later
+            "SELECT domain FROM members CROSS JOIN stated_copies s USING (domain)"
+            " WHERE s.feed_id = ? AND version_id = ? AND held AND NOT removed",
+            offer.store_id,
+            layout.version_id,
+        )
         holders = [domain for domain in dict.fromkeys(named) if domain != own]
         if all(map(reader.page, layout.pages)):  # after a lost database nothing else says that it is here
             holders.append(own)
