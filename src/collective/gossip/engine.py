@@ -399,6 +399,8 @@ class Engine:
             peer.known[sent.feed_id] = head_of(sent).place
         peer.compared = True
         difference = self.entropy.compare(peer.domain, digest, complete)
+        for feed in {feed for feed, _ in difference.missing_there} - {sent.feed_id for sent in digest.heads}:
+            peer.known.pop(feed, None)  # it was lost there with a database
         missing = self.entropy.with_other_digests(difference.missing_here, peer.known)
         self._pull(peer.domain, [feed for feed in missing if not self._is_handed(feed)], now)
         newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
