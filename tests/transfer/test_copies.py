@@ -941,3 +941,38 @@ async def test_a_copy_that_fits_stays_on_one_node(world: World, monkeypatch: pyt
     for others in (0, 1):
         offer = await world.services[BOB].offer(ALICE, request)
         assert (offer.node.address, len(offer.other_nodes)) == (BOB, others)
+
+
+@pytest.mark.parametrize("end", ["ticket", "placement", "next offer", "no disk"])
+async def test_a_copy_on_its_way_reserves_its_part_of_the_pledge(world: World, end: str) -> None:
+    """Two owners offer 20 MB each for a pledge of 25. The second is accepted when the first one's reservation ends."""
+    world.pledge_bytes, films = 25_000_000, []
+    alice, carol = (world.federation.catalogs[name] for name in ("alice", "carol"))
+    for owner in (alice, carol):
+        store_id = datastores.create_datastore(owner.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+        films += [(store_id, one) for one in put_versions(owner, store_id, 2, [owner.own_domain, BOB])]
+    world.federation.sync()
+
+    async def is_accepted(owner: Catalog, version: tuple[bytes, bytes], size_bytes: int = 20_000_000) -> bool:
+        request = control_pb2.OfferCopyRequest(store_id=version[0], version_id=version[1], sealed_bytes=size_bytes)
+        request.layout_hash = owner.reader.layout(*version).layout_hash
+        request.head.CopyFrom(owner.reader.heads()[version[0]])
+        try:
+            return bool((await world.services[BOB].offer(owner.own_domain, request)).signed_ticket)
+        except Full:
+            return False
+
+    assert await asyncio.gather(is_accepted(alice, films[0]), is_accepted(carol, films[2])) == [True, False]
+    assert await is_accepted(alice, films[0]), "a repeated offer needs no more room"
+    if end == "ticket":
+        world.federation.clock.advance(700)
+    elif end == "placement":
+        placement = feed_pb2.Placement(version_id=films[0][1], members=[ALICE])
+        alice.writer.append_store(films[0][0], feed_pb2.StorePublic(placements=[placement]))
+        world.federation.sync()
+    elif end == "next offer":
+        assert not await is_accepted(alice, films[1], 30_000_000)
+    else:
+        world.nodes[BOB].free_bytes = 20_000_000
+        assert not await is_accepted(alice, films[1], 21_000_000)
+    assert await is_accepted(carol, films[2])

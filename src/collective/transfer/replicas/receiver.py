@@ -20,6 +20,7 @@ from itertools import chain
 from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import has_begun, hosted_here, note_arrived, note_begun
+from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import note_deleted
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
@@ -28,13 +29,23 @@ from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
-from collective.transfer.nodes.ticket_issuer import TicketIssuer
+from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS, UPLOAD_BYTES_PER_SECOND, TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
-TO_SHOW_AT_MOST = COMING_AT_MOST = 4096  # versions
+TO_SHOW_AT_MOST = 4096  # versions
+RESERVED_AT_MOST = 16_384  # versions: what thirty senders have on their way at once
 LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
+
+
+@dataclass(frozen=True)
+class _Reservation:
+    """The part of the pledge that an accepted copy will take; `until`: when its ticket ends, in monotonic seconds."""
+
+    sender: str
+    size_bytes: int
+    until: float
 
 
 @dataclass
@@ -48,8 +59,7 @@ class ReplicaReceiver:
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     _to_show: dict[tuple[str, bytes], None] = field(default_factory=lambda: BoundedMap(TO_SHOW_AT_MOST))
     """(sender, version id): with chunks that are here, and that the sender has to send all the same."""
-    _coming: dict[bytes, int] = field(default_factory=lambda: BoundedMap(COMING_AT_MOST))
-    """Version -> the bytes that its sender is to bring."""
+    _reserved: dict[Version, _Reservation] = field(default_factory=lambda: BoundedMap(RESERVED_AT_MOST))
     _origins: ChunkOrigins = field(init=False)
 
     def __post_init__(self) -> None:
@@ -71,8 +81,8 @@ class ReplicaReceiver:
         placed = self._placed_layouts(sender, request.store_id, [copy.version_id for copy in offered])
         stored, here = await self._found_here(request.store_id, placed)
         is_own = any(store.feed_id == request.store_id for store in self.catalog.reader.own_datastores())
-        hosted_bytes = 0 if is_own else hosted_here(self.catalog.writer)
-        wanted_bytes = 0
+        hosted_bytes = 0 if is_own else self._taken_bytes(sender, request.store_id, offered)
+        wanted_bytes, coming = 0, dict[Version, int]()
         answers = [control_pb2.CopyAnswer() for _ in offered]
         for copy, answer in zip(offered, answers, strict=True):
             with _answering(answer, is_alone=len(offered) == 1):
@@ -83,20 +93,52 @@ class ReplicaReceiver:
                 answer.already_held = copy.version_id in here
                 if not answer.already_held:
                     wanted_bytes += copy.sealed_bytes
-                    self._coming[copy.version_id] = copy.sealed_bytes if copy.version_id not in stored else 0
+                    coming[request.store_id, copy.version_id] = (
+                        copy.sealed_bytes if copy.version_id not in stored else 0
+                    )
         reply = control_pb2.OfferCopyReply(already_held=all(answer.already_held for answer in answers))
         if len(offered) > 1:
             reply.answers.extend(answers)
-        if any(not answer.already_held and not answer.refused for answer in answers):
-            if len(offered) == 1 and (request.several_nodes or wanted_bytes > LARGE_BYTES):
-                node, *others = await self._nodes_for_large(request)
-                reply.other_nodes.extend(other.location() for other in others)
-            else:
-                node = await self.nodes.for_writing(request.version_id, wanted_bytes)
+        if coming:
+            with self._reserving(sender, {} if is_own else coming):
+                if len(offered) == 1 and (request.several_nodes or wanted_bytes > LARGE_BYTES):
+                    node, *others = await self._nodes_for_large(request)
+                    reply.other_nodes.extend(other.location() for other in others)
+                else:
+                    node = await self.nodes.for_writing(request.version_id, wanted_bytes)
             reply.node.CopyFrom(node.location())
             everything = any((sender, copy.version_id) in self._to_show for copy in offered)
             reply.signed_ticket, _ = self.tickets.upload(sender, request.store_id, wanted_bytes, everything=everything)
         return reply
+
+    def _taken_bytes(self, sender: str, store_id: bytes, offered: Sequence[control_pb2.OfferedCopy]) -> int:
+        """What is hosted, or reserved for other copies than the `offered`. A reservation ends with its ticket or its
+        placement; a large one also with its sender's next large offer, since these go one at a time."""
+        writer, now = self.catalog.writer, self.catalog.clock.monotonic()
+        again, is_large = {(store_id, copy.version_id) for copy in offered}, offered[0].sealed_bytes > LARGE_BYTES
+        reserved_bytes = 0
+        for version in self._reserved.keys() - again:
+            one = self._reserved[version]
+            is_abandoned = is_large and one.sender == sender and one.size_bytes > LARGE_BYTES
+            if is_abandoned or now >= one.until or not holdings.is_wanted_at(writer, version, writer.own_domain):
+                del self._reserved[version]
+            else:
+                reserved_bytes += one.size_bytes
+        return reserved_bytes + hosted_here(writer)
+
+    @contextlib.contextmanager
+    def _reserving(self, sender: str, sizes: Mapping[Version, int]) -> Iterator[None]:
+        """Reserve before the nodes are asked, during which other offers are answered; undo it if the block fails."""
+        new = sizes.keys() - self._reserved.keys()
+        until = self.catalog.clock.monotonic() + TICKET_SECONDS + sum(sizes.values()) / UPLOAD_BYTES_PER_SECOND
+        for version, size_bytes in sizes.items():
+            self._reserved[version] = _Reservation(sender, size_bytes, until)
+        try:
+            yield
+        except BaseException:
+            for version in new:
+                self._reserved.pop(version, None)
+            raise
 
     async def _nodes_for_large(self, request: control_pb2.OfferCopyRequest) -> list[NodeRecord]:
         """What has arrived of a copy, or is left of a broken one, needs no room again. The chunks of one that was never
@@ -147,7 +189,7 @@ class ReplicaReceiver:
         return stored, stored.intersection(stated)
 
     def _check_pledge(self, hosted_bytes: int, more_bytes: int) -> None:
-        """Raises: Full, when so much more does not fit beside what this home hosts for others."""
+        """Raises: Full, when so much more does not fit beside what this home hosts or has reserved for others."""
         if hosted_bytes + more_bytes > (pledged := self.pledge_bytes()):
             raise Full(
                 f"{self.catalog.own_domain} hosts {hosted_bytes} of {pledged} pledged bytes for others and cannot take"
@@ -211,7 +253,10 @@ class ReplicaReceiver:
 
     async def _state(self, sender: str, store_id: bytes, whole: dict[bytes, Chunks], pages: dict[bytes, bytes]) -> None:
         """State that versions are here."""
-        size_bytes = sum(self._coming.pop(one, sum(size for _, size in chunks)) for one, chunks in whole.items())
+        size_bytes = 0
+        for version_id, chunks in whole.items():
+            reserved = self._reserved.get((store_id, version_id))
+            size_bytes += reserved.size_bytes if reserved else sum(size for _, size in chunks)
         is_hosted = self.catalog.reader.store(store_id).owner != self.catalog.own_domain
 
         def state() -> None:
@@ -223,6 +268,8 @@ class ReplicaReceiver:
             self._origins.note(store_id, dict(chain(*whole.values())))
 
         await self.catalog.write(state)
+        for version_id in whole:
+            self._reserved.pop((store_id, version_id), None)
         self.catalog.notifier.notify()
         self.catalog.observer.info("copies.held", sender=sender, versions=len(whole), version=next(iter(whole)).hex())
 
