@@ -97,13 +97,14 @@ def test_an_owner_without_storage_forwards_a_friends_files(federation: Federatio
 
 
 @pytest.mark.long
-def test_a_full_owner_forwards_a_friends_file(federation: Federation, tmp_path: Path) -> None:
+@pytest.mark.parametrize("replicas", ["2", pytest.param("3", marks=pytest.mark.byhand)])
+def test_a_full_owner_forwards_a_friends_file(federation: Federation, tmp_path: Path, replicas: str) -> None:
     """With more room it fetches the file, although the writer is gone by then."""
     alice, bob, carol = federation.found("alice", storage="1MB"), federation.join("bob"), federation.join("carol")
     for home in (alice, bob, carol):
         home.start()
     federation.connected()
-    alice.ok("datastore", "create", "/shared", "--replicas", "2")
+    alice.ok("datastore", "create", "/shared", "--replicas", replicas)
     alice.ok("datastore", "grant", "/shared", "read,write", "bob@media.collective")
     (tmp_path / "film").write_bytes(os.urandom(2 * MIB))
     wait_for(lambda: bob.run("put", tmp_path / "film", "/shared/film").code == 0, "bob's right to write")

@@ -188,7 +188,9 @@ class ReplicaSender:
         """Go on in a member's list to its end."""
         member, small = worker.member, worker.small
         try:
-            worker.own_room_bytes = self.own_room_bytes()
+            if (room_bytes := self.own_room_bytes()) < worker.own_room_bytes / 2:
+                worker.after = 0  # what was passed over until it arrives here is to be forwarded instead
+            worker.own_room_bytes = room_bytes
             worker.restart_if_due(self.catalog.clock.monotonic())
             rounds = [self._send_rounds(worker) for _ in range(ROUNDS_AT_ONCE if small else 1)]
             # one that fails cancels no other: what that has taken from the list is not forgotten
