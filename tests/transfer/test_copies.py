@@ -53,6 +53,7 @@ from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
+from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -976,3 +977,24 @@ async def test_a_copy_on_its_way_reserves_its_part_of_the_pledge(world: World, e
         world.nodes[BOB].free_bytes = 20_000_000
         assert not await is_accepted(alice, films[1], 21_000_000)
     assert await is_accepted(carol, films[2])
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_nobody_waits_long_for_a_host_without_room(world: World, count: int) -> None:
+    """A single offer is refused by an error, one of several in its answer."""
+    store_id, alice, maker = store_of(world), world.federation.catalogs["alice"], world.maker()
+    version, *_ = put_versions(alice, store_id, count, [ALICE, BOB])
+    world.federation.sync()
+    world.pledge_bytes = 1
+    request = control_pb2.AwaitLevelRequest(
+        store_id=store_id, version_id=version, level="two", timeout_milliseconds=600_000, unless_away=True
+    )
+    service = UploadService(alice, None, None, None, {CAROL}, full_for=maker.full_for)
+    waiting = asyncio.create_task(service.await_level(request))
+    await world.rounds(maker, 5)
+    put_versions(alice, store_id, 1, [ALICE])
+    alice.notifier.notify()
+    assert (await waiting).reason == f"there is no room for it at {BOB}"
+    world.pledge_bytes = 1 << 30
+    await world.rounds(maker, 8)
+    assert not maker.full_for(version)

@@ -36,7 +36,7 @@ async def test_nobody_waits_for_homes_that_cannot_answer(tmp_path: Path) -> None
     store = datastores.create_datastore(alice.writer, b"/alone", feed_pb2.BACKUP, 3, {})
     reply = await wait(unless_away=True)
     assert (reply.level, list(reply.holders)) == ("local", [ALICE])
-    assert reply.reason == "no other home that is to hold it answers"
+    assert reply.reason == "no other home that is to hold it answers and has room"
 
     federation.add("bob")
     federation.sync()

@@ -36,6 +36,7 @@ COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = 4096  # versions
 RESERVED_AT_MOST = 16_384  # versions: what thirty senders have on their way at once
 LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
+PLEDGE_FULL = "pledged bytes for others and cannot take"  # in that refusal of every release; senders look for it
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
 
 
@@ -192,8 +193,7 @@ class ReplicaReceiver:
         """Raises: Full, when so much more does not fit beside what this home hosts or has reserved for others."""
         if hosted_bytes + more_bytes > (pledged := self.pledge_bytes()):
             raise Full(
-                f"{self.catalog.own_domain} hosts {hosted_bytes} of {pledged} pledged bytes for others and cannot take"
-                f" {more_bytes} more",
+                f"{self.catalog.own_domain} hosts {hosted_bytes} of {pledged} {PLEDGE_FULL} {more_bytes} more",
                 "raise the pledge (--pledge, --storage) there, or place the copy elsewhere",
             )
 

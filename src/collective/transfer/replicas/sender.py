@@ -37,7 +37,7 @@ from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import Elsewhere
-from collective.transfer.replicas.receiver import COPIES_PER_CALL
+from collective.transfer.replicas.receiver import COPIES_PER_CALL, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -105,6 +105,7 @@ class _Worker:
     retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
+    too_large: dict[int, bytes] = field(default_factory=dict)  # the ids of those that found no room, by number
     has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
     rounds: TokenBucket = field(default_factory=lambda: TokenBucket(STREAM_SECONDS, BURST_ROUNDS))
@@ -179,6 +180,10 @@ class ReplicaSender:
             if last - first >= REFUSING_SECONDS and now - last < LONGEST_PAUSE_SECONDS
             if not self.sent[member].unfinished
         }
+
+    def full_for(self, version_id: bytes) -> set[str]:
+        """Members that had no room for a version when it was last offered."""
+        return {worker.member for worker in self._workers.values() if version_id in worker.too_large.values()}
 
     async def close(self) -> None:
         """Stop what is under way; it goes on where it was at the next start."""
@@ -271,6 +276,7 @@ class ReplicaSender:
             found = missing_copies_numbered(self.catalog.writer, worker.member, due, worker.own_room_bytes)
             for number in set(due) - {missing.number for missing in found}:
                 worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
+                worker.too_large.pop(number, None)
             if found:
                 worker.retries += 1
                 return found
@@ -347,6 +353,7 @@ class ReplicaSender:
 
         When something is wrong with one of many, each goes by itself.
         """
+        is_full = False
         try:
             refused = await self._send(worker, copies)
         except Unreachable:
@@ -354,8 +361,10 @@ class ReplicaSender:
         except CollectiveError as error:
             if len(copies) > 1:
                 return any([await self._deliver(worker, [copy]) for copy in copies])
-            refused = {copies[0].missing.version_id: error.message}
+            refused, is_full = {copies[0].missing.version_id: error.message}, isinstance(error, Full)
         for copy in copies:
+            if is_full or PLEDGE_FULL in refused.get(copy.missing.version_id, ""):
+                worker.too_large[copy.missing.number] = copy.missing.version_id
             if copy.missing.version_id in refused:
                 self._postpone(worker, copy.missing, refused[copy.missing.version_id])
             elif worker.pauses.pop(copy.missing.number, None):
@@ -387,6 +396,8 @@ class ReplicaSender:
         taken = [
             copy for copy, answer in zip(offered, answers, strict=True) if not (answer.refused or answer.already_held)
         ]
+        for copy in taken:
+            worker.too_large.pop(copy.missing.number, None)
         if taken:
             try:
                 with ExitStack() as tunnels:

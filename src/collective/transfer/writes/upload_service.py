@@ -26,9 +26,10 @@ from collective.wire import control_pb2, feed_pb2
 
 LEVEL_LOCAL, LEVEL_TWO = "local", "two"
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
+ROOM_SECONDS = 4.0  # for a full host to make room by deletion; it gets four offers meanwhile
 
 
-@dataclass(frozen=True)
+@dataclass
 class UploadService:
     """Answers BeginUpload and AwaitLevel, for commands and mounts alike. `away`: members known not to answer;
     `lacks_aes`: this machine's processor has no instructions for AES, which the other cipher does without."""
@@ -40,6 +41,7 @@ class UploadService:
     away: Set[str] = frozenset()
     lacks_aes: bool = False
     copy_waiters: Waiters = field(default_factory=Waiters)
+    full_for: Callable[[bytes], Set[str]] = lambda version_id: frozenset()  # members that refuse it for lack of room
 
     async def begin(self, store: DataStore, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
         """Everything the process that holds the plain bytes needs to encrypt and send them.
@@ -77,7 +79,7 @@ class UploadService:
         """Wait until two members hold it, the time is over, or, if that is asked for, nobody is there who could hold
         it; the reply says how far it came. Without version and position it is everything that was changed in the
         DataStore before."""
-        deadline = self.catalog.clock.monotonic() + request.timeout_milliseconds / 1000
+        began = self.catalog.clock.monotonic()
         while True:
             counter = self.catalog.reader.change_counter()
             if not request.version_id and not request.position.seq:
@@ -91,10 +93,14 @@ class UploadService:
             else:
                 holders = [self.catalog.own_domain]  # queued here, and in no entry yet
             level = LEVEL_TWO if len(holders) >= 2 else LEVEL_LOCAL
-            left = deadline - self.catalog.clock.monotonic()
+            waited_seconds = self.catalog.clock.monotonic() - began
+            left = request.timeout_milliseconds / 1000 - waited_seconds
             reason = "" if level == request.level else "no second member has said yet that it holds it"
-            if reason and request.unless_away and not self._expected(request) - self.away - unreadable:
-                left, reason = 0.0, "no other home that is to hold it answers"
+            full = self.full_for(request.version_id) if reason and waited_seconds >= ROOM_SECONDS else frozenset()
+            if reason and request.unless_away and not self._expected(request, full) - self.away - unreadable:
+                left, reason = 0.0, "no other home that is to hold it answers and has room"
+            if full:
+                reason = f"there is no room for it at {', '.join(sorted(full))}"
             if reason and unreadable:
                 reason = f"the copy at {min(unreadable)} cannot be read: its storage nodes do not answer"
             readable = self.catalog.reader.active_members().keys() - silent
@@ -110,10 +116,10 @@ class UploadService:
             with self.copy_waiters:
                 await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
 
-    def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
-        """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
-        on a host with room instead of one that is away (`PlacementRetry`). One that is placed on another
-        owner reaches the others only through that owner's nodes."""
+    def _expected(self, request: control_pb2.AwaitLevelRequest, full: Set[str]) -> Set[str]:
+        """The other members that are to hold the version or entry. It is about to be placed on a host with room instead
+        of one that is `full`, or in an own DataStore away (`PlacementRetry`). One that is placed on another owner
+        reaches the others only through that owner's nodes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         store, members = reader.store(request.store_id), reader.active_members()
         placed = reader.placed_members(request.store_id, request.version_id) if request.version_id else []
@@ -121,11 +127,11 @@ class UploadService:
             return set()
         if not placed:
             placed = [store.owner, *store.hosts]
-        elif store.owner == own and not self.away.isdisjoint(placed):
+        elif (full and store.replicas > 1) or (store.owner == own and not self.away.isdisjoint(placed)):
             size_bytes = reader.layout(request.store_id, request.version_id).size_bytes
             able = (members.keys() & store.hosts) - failed_members(self.catalog.writer)
             placed = [*placed, *(host for host in able if offered_by(reader, members[host]) >= size_bytes)]
-        return (members.keys() & placed) - {own}
+        return (members.keys() & placed) - {own} - full
 
     def _last_entry(self, store_id: bytes) -> feed_pb2.Position:
         """The entry that carries the last change made here; an empty one while changes wait for their owner."""
