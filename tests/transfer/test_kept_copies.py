@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -191,16 +192,28 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     federation.close()
 
 
-async def test_unpinning_ends_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_smaller_pin_and_an_unpin_interrupt_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     federation = TestFederation(tmp_path)
     alice, bob = federation.add("alice"), federation.add("bob")
-    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
-    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
-    put_versions(alice, store, 3, [alice.own_domain])
-    federation.sync()
-    pin(bob.writer, media := bob.reader.tree.resolve(b"/media", alice.own_domain))
-    monkeypatch.setattr(kept_copies, "TOGETHER_FILES", 1)
-    fetch = AsyncMock(side_effect=lambda *_: unpin(bob.writer, media))
-    await KeptCopies(bob, Mock(fetch=fetch, received_bytes=0), AsyncMock()).tick(1.0)
-    assert fetch.call_count == 1
+    versions = []
+    for path, size_bytes in ((b"/large", 9000), (b"/small", 5000)):
+        store = datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 1, {}).feed_id
+        datastores.grant(alice.writer, path, [feed_pb2.READ], "bob@media.collective")
+        versions += put_versions(alice, store, 1, [alice.own_domain], size_bytes=size_bytes)
+        federation.sync()
+    large, small = (bob.reader.tree.resolve(path, alice.own_domain) for path in (b"/large", b"/small"))
+    changes, begun = iter([(pin, small), (unpin, small), (unpin, large)]), []
+
+    async def fetch_for_ever(version: tuple[bytes, bytes], needing: object) -> None:
+        begun.append(versions.index(version[1]))
+        change, node = next(changes)
+        change(bob.writer, node)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(kept_copies, "PINS_SECONDS", 0.001)
+    pin(bob.writer, large)
+    kept = KeptCopies(bob, Mock(fetch=fetch_for_ever, received_bytes=0), AsyncMock())
+    for _ in range(4):
+        await kept.tick(1.0)
+    assert begun == [0, 1, 0]
     federation.close()

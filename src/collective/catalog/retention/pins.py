@@ -101,10 +101,6 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
     return found
 
 
-def is_still_pinned(writer: FeedWriter, one: Pinned) -> bool:
-    return writer.database.meta(f"{_KEY}{one.store.store_number} {one.number}") is not None
-
-
 def pinned_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
     """(version id, plain bytes) of the present contents below a pin; small files have none."""
     return writer.database.rows(_CONTENTS_BELOW, one.store.store_number, one.number)

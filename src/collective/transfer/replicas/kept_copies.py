@@ -15,11 +15,12 @@ from functools import partial
 from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
-from collective.catalog.retention.pins import Pinned, is_still_pinned, missing_versions, pinned, search_state
+from collective.catalog.retention.pins import Pinned, missing_versions, pinned, search_state
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import MIB, by_size
+from collective.core.tasks import end_all
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
@@ -30,6 +31,7 @@ PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
 TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
+PINS_SECONDS = 2.0  # between two looks at the pins during a download
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
 
 
@@ -50,11 +52,11 @@ class KeptCopies:
         self._failures = RareEvents(self.catalog.observer, self.catalog.clock)
 
     async def tick(self, now: float) -> None:
-        """Fetch what lacks; `now` in monotonic seconds."""
+        """Fetch what lacks, until the pins change; the chunks that have arrived stay. `now` in monotonic seconds."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
-        inodes = [(one.store.feed_id, one.number) for one in pins]
+        inodes = _inodes(pins)
         state = counter, inodes
         if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
@@ -62,16 +64,27 @@ class KeptCopies:
         self._whole_pins = {inode: self._whole_pins.get(inode) for inode in inodes}
         lacking = [await asyncio.to_thread(self._search, one) for one in pins]
         self._search_pause.begin(now, SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
-        for one, versions in zip(pins, lacking, strict=True):
-            due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
-            for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
-                if not is_still_pinned(self.catalog.writer, one):
-                    break
-                await self.fetch(one.store.feed_id, part)
         if not any(lacking):
             self._whole = state
             self.reasons.clear()
             self._not_before.clear()
+            return
+        download = asyncio.create_task(self._download(zip(pins, lacking, strict=True), now))
+        try:
+            while not download.done():
+                if _inodes(await asyncio.to_thread(pinned, self.catalog.writer)) != inodes:
+                    return
+                await asyncio.wait([download], timeout=PINS_SECONDS)
+            download.result()
+        finally:
+            await end_all([download])
+
+    async def _download(self, lacking: Iterable[tuple[Pinned, list[tuple[bytes, int]]]], now: float) -> None:
+        """First the pin that lacks the fewest bytes: tonight's film does not wait for a library."""
+        for one, versions in sorted(lacking, key=lambda pair: sum(size for _, size in pair[1])):
+            due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
+            for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
+                await self.fetch(one.store.feed_id, part)
 
     def _search(self, one: Pinned) -> list[tuple[bytes, int]]:
         """What a pin lacks. A whole one is not read again for changes in other DataStores and at other homes."""
@@ -111,6 +124,10 @@ class KeptCopies:
         self.reasons[version_id] = error.message
         pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
         self._not_before[version_id] = self.catalog.clock.monotonic() + pause
+
+
+def _inodes(pins: Iterable[Pinned]) -> list[tuple[bytes, int]]:
+    return [(one.store.feed_id, one.number) for one in pins]
 
 
 @dataclass
