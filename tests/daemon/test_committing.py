@@ -252,6 +252,8 @@ async def test_a_mount_that_falls_silent_after_its_rest_is_not_flushed(
     coordinator.holders[first].flush_paths = lambda request: asyncio.Event().wait()
     await leased(first, 1)
     assert "suspended" in await coordinator.service.flush_mounts(control_pb2.FlushMountsRequest())
+    of_put = control_pb2.FlushMountsRequest(open_files=True, awaits_uploads=True)
+    assert "suspended" in await asyncio.wait_for(coordinator.service.flush_mounts(of_put), 5)
 
 
 async def test_a_mount_with_something_to_send_keeps_its_leases(coordinator: Coordinator, restful: None) -> None:

@@ -134,3 +134,11 @@ def test_put_replaces_a_file_that_a_mount_is_still_uploading(alice: Home, media:
     assert not put.returncode, errors
     alice.ok("get", "/media", tmp_path / "got")
     assert {one.name: one.read_bytes() for one in (tmp_path / "got").iterdir()} == {"film": b"later"}
+
+
+def test_put_does_not_wait_for_other_files_of_its_folder(alice: Home, media: Path, tmp_path: Path) -> None:
+    (tmp_path / "films").mkdir()
+    (tmp_path / "films/notes").write_bytes(b"small")
+    with suspended(alice.node_pid()):
+        (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
+        alice.ok("put", tmp_path / "films", "/media", timeout=20)

@@ -6,12 +6,13 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import click
 
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
-from collective.cli.mount_flush import UNSENT_HINT, flush_mounts, flush_paths
+from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
@@ -90,19 +91,18 @@ def put(
     timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
     folder, owner = path_and_owner(address, home.known_domains())
-    paths = []
+    flush = partial(flush_before_put, home, owner)
+    results: list[PutResult] = []
+    problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
     for source in sources:
         path = folder
         if (address.endswith("/") or len(sources) > 1) and source.name not in ("", ".."):
             path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
-        paths.append(path)
-    flush_paths(home, paths, owner)  # what cannot be sent does not stop a put, which may replace a damaged file
-    results: list[PutResult] = []
-    problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
-    for source, path in zip(sources, paths, strict=True):
         try:
             with _progress_bar(source.name, quiet) as advance:
-                result = run(put_path(home, source, path, owner, level, timeout, advance, SystemClock(), move=move))
+                result = run(
+                    put_path(home, source, path, owner, level, timeout, advance, SystemClock(), flush, move=move)
+                )
             results.append(result)
             if not wants_json():
                 _print_put(result)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from collective.cli.calls import LARGE_CHANGE_SECONDS
 from collective.cli.printing import note
 from collective.core.errors import CollectiveError, Unreachable
 from collective.daemon.commands.control import open_control
+from collective.daemon.commands.many_files import portions
+from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
 from collective.daemon.unsent_changes import read_unsent
@@ -23,24 +26,48 @@ def flush_mounts(home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: b
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
     lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, these get only
     a few seconds."""
-    return flush_paths(home, [path], owner, awaits_uploads=awaits_uploads)
-
-
-def flush_paths(home: HomeFolder, paths: Sequence[bytes], owner: str, *, awaits_uploads: bool = True) -> str:
-    """As `flush_mounts`, for several paths in one call."""
-    request = control_pb2.FlushMountsRequest(paths=paths, owner=owner, recursive=True, awaits_uploads=awaits_uploads)
+    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads)
 
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:
-            asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
-            try:
-                return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
-            except Unreachable as error:
-                return error.message
+            return await _ask(control, request)
 
+    with _noting_unsent(home):
+        if _may_have_unsent(home):
+            return run(ask())
+    return ""
+
+
+async def flush_before_put(home: HomeFolder, owner: str, control: CoordinatorCalls, paths: Iterable[bytes]) -> None:
+    """Wait for uploads at exactly these paths. What cannot be sent does not stop a put, which may replace a damaged
+    file."""
+    with _noting_unsent(home):
+        if not control.running:
+            raise Unreachable("no coordinator is running")
+        for some in portions(paths if _may_have_unsent(home) else (), len):
+            request = control_pb2.FlushMountsRequest(paths=some, owner=owner, open_files=True, awaits_uploads=True)
+            if await _ask(control, request):
+                return
+
+
+def _may_have_unsent(home: HomeFolder) -> bool:
+    return bool(home.client_name or unfinished_journals(home.mounts))
+
+
+async def _ask(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
+    timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
     try:
-        return run(ask()) if home.client_name or unfinished_journals(home.mounts) else ""
+        return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
+    except Unreachable as error:
+        return error.message
+    finally:
+        timer.cancel()
+
+
+@contextmanager
+def _noting_unsent(home: HomeFolder) -> Iterator[None]:
+    try:
+        yield
     except CollectiveError:  # no coordinator, or an older one
         if read_unsent(home.mounts):
             note("this command does not see a mount's unsent changes; `collective pending` lists them")
-        return ""

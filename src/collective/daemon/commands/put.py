@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -108,10 +108,12 @@ async def put_path(
     level_timeout_seconds: float,
     advance: Advance,
     clock: Clock,
+    flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
     *,
     move: bool = False,
 ) -> PutResult:
     """Store a file, or a folder with everything below; `move` removes each from here once it is stored.
+    `flush_mounts` waits for what mounts have not sent at the paths that will be written.
 
     A file that cannot be stored does not keep the others of its folder from it. Raises: NotFound, Refused, Conflict,
     Full, Unreachable.
@@ -124,9 +126,10 @@ async def put_path(
     judge = judge_own_folders(home, source)
     files = await asyncio.to_thread(Spool, home.path, read_tree(source, path, result.left_out, result.failures, judge))
     progress = Progress(sum(file.size_bytes for file in files), advance)
-    began = clock.monotonic()
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
     async with open_control(home, need_running=needs_node) as control, open_read_side(home, clock) as side:
+        await flush_mounts(control, (file.path for file in files))
+        began = clock.monotonic()
         if removal is not None:
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)

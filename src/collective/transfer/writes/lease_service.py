@@ -217,7 +217,7 @@ class LeaseService:
     async def flush_mounts(self, request: control_pb2.FlushMountsRequest) -> str:
         """Have all mounts, and the recovery processes of dead ones, send what they changed at some paths. Returns why
         some of it stays unsent, else "". Raises: Unreachable when that is not known."""
-        deadline = self._clock.monotonic() + (COMPARE_AND_SET_WAIT_SECONDS if request.awaits_uploads else 0.0)
+        deadline = self._clock.monotonic() + _patience_seconds(request)
         while True:
             async with self.changing(None, (), compare_and_set=True):  # waits for those that are about to connect
                 asked, are_all = dict(self._connections), self.orphaned_journals.all_claimed
@@ -235,8 +235,8 @@ class LeaseService:
             while not call.done() and (left := self.table.lapses_in(session, self._clock.monotonic())):
                 await asyncio.wait({call}, timeout=left)
             rests = self._renewals.get(session, lane_pb2.RenewRequest()).rests
-            if request.awaits_uploads and not rests:  # a busy machine is no reason to fail
-                await asyncio.wait({call}, timeout=COMPARE_AND_SET_WAIT_SECONDS)
+            if not rests and (patience_seconds := _patience_seconds(request)):
+                await asyncio.wait({call}, timeout=patience_seconds)
             if call.done():
                 return call.result().unsent_reason
             return "" if rests else _SILENT
@@ -379,6 +379,11 @@ class LeaseService:
     def _wake(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
+
+
+def _patience_seconds(request: control_pb2.FlushMountsRequest) -> float:
+    """For a silent mount: a busy machine is no reason to fail. `put`, which alone asks for open files, goes on."""
+    return COMPARE_AND_SET_WAIT_SECONDS if request.awaits_uploads and not request.open_files else 0.0
 
 
 def _lapsed() -> Unreachable:
