@@ -142,3 +142,18 @@ def test_put_does_not_wait_for_other_files_of_its_folder(alice: Home, media: Pat
     with suspended(alice.node_pid()):
         (media / "film").write_bytes(os.urandom(UPLOADED_BYTES))
         alice.ok("put", tmp_path / "films", "/media", timeout=20)
+
+
+def test_put_lists_a_missing_source_as_failed(alice: Home, tmp_path: Path) -> None:
+    (tmp_path / "notes").write_bytes(b"small")
+    put = alice.run("put", "--json", tmp_path / "notes", tmp_path / "missing", "/media")
+    assert (put.code, put.json["failed"]) == (1, [str(tmp_path / "missing")])
+
+
+@pytest.mark.byhand
+def test_get_lists_an_incomplete_destination_as_failed(alice: Home, media: Path, tmp_path: Path) -> None:
+    (record,) = (alice.path / "mounts").glob("*.json")
+    (media / "notes").write_bytes(b"small")
+    with suspended(json.loads(record.read_text())["pid"]):
+        get = alice.run("get", "--json", "/media", tmp_path / "got")
+    assert (get.code, get.json["failed"]) == (3, [str(tmp_path / "got")])

@@ -20,7 +20,7 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
-from collective.daemon.commands.many_files import Advance
+from collective.daemon.commands.many_files import Advance, Failures
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
 from collective.daemon.commands.warm import WarmResult, warm_path
 from collective.daemon.runtime import SystemClock, run
@@ -93,11 +93,13 @@ def put(
     folder, owner = path_and_owner(address, home.known_domains())
     flush = partial(flush_before_put, home, owner)
     results: list[PutResult] = []
+    failed_sources = Failures()
     problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
     for source in sources:
         path = folder
         if (address.endswith("/") or len(sources) > 1) and source.name not in ("", ".."):
             path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
+        result = None
         try:
             with _progress_bar(source.name, quiet) as advance:
                 result = run(
@@ -110,7 +112,10 @@ def put(
             _check_all_done(result)
         except ABOUT_ONE_FILE as error:
             problems.setdefault(str(error), error)
+            if result is None:
+                failed_sources.add(source, error)
     if wants_json() and results:
+        results[0].failures.errors += failed_sources.errors
         print_json({"address": address, **_put_document(results)})
     if problems:
         *others, last = problems.values()
@@ -228,22 +233,34 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
         result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=destination.endswith("/")))
     if at is not None:
         note_what_is_gone(home, path, at, owner)
+    gap = _gap(result, unsent_reason)
     if not to_stdout:
-        _print_get(result, Path(destination))
+        _print_get(result, Path(destination), gap)
         result.failures.raise_first("could not be fetched")
-        if result.is_partial:
-            raise Unreachable(
-                "this home's library is still coming back from the other homes: the folder has more files",
-                "run the same command again when `collective status` does not speak of it any more",
-            )
+    if gap:
+        raise gap
+
+
+def _gap(result: GetResult, unsent_reason: str) -> Unreachable | None:
+    """Why the destination may lack something although no file failed."""
+    if result.is_partial:
+        return Unreachable(
+            "this home's library is still coming back from the other homes: the folder has more files",
+            "run the same command again when `collective status` does not speak of it any more",
+        )
     if unsent_reason:
-        raise Unreachable("what was fetched lacks changes of a mount: files may be old, empty or missing", UNSENT_HINT)
+        return Unreachable("what was fetched lacks changes of a mount: files may be old, empty or missing", UNSENT_HINT)
+    return None
 
 
-def _print_get(result: GetResult, destination: Path) -> None:
+def _print_get(result: GetResult, destination: Path, gap: Unreachable | None) -> None:
     if wants_json():
         counts = fields_of(result, "files", "bytes", "resumed_bytes", "served_by", "links")
-        print_json({"destination": str(destination), **counts, **_speed(result), **_omissions(result)})
+        omissions = _omissions(result)
+        if gap:
+            omissions["failed"].append(str(destination))
+            omissions["notes"].append(gap.message)
+        print_json({"destination": str(destination), **counts, **_speed(result), **omissions})
         return
     served = ", ".join(f"{member} {format_size(count)}" for member, count in sorted(result.served_by.items()))
     say(
