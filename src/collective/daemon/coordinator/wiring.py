@@ -85,6 +85,7 @@ class CoordinatorServices:
         self.superseded_sender = SupersededSender(catalog, coordinators)
         self.writing = build_writing(context, self.gossip.life)
         self.storage = Storage(context, self.gossip, self.snapshots.pages, lambda: self.writing.leases.bases)
+        self.writing.uploads.full_for = self.storage.copies.full_for
         self.membership = Membership(context, self.taker, self.gossip, self.storage.withdrawal, self.audit, stop)
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
         self.commands = ControlService(catalog, folders)
