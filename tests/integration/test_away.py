@@ -78,7 +78,7 @@ def test_a_member_away_for_a_year(federation: Federation, tmp_path: Path) -> Non
     alice.ok("datastore", "grant", lent, "read", "carol@media.collective")
     everything = {"before", *(f"new-{number}" for number in range(22))}
     wait_for(lambda: names(carol, lent) == everything, "carol to list what is lent to her again")
-    assert told(carol, "snapshot.started_from")
+    wait_for(lambda: told(carol, "snapshot.started_from"), "carol to log that she started from a snapshot")
     carol.ok("get", f"{lent}/new-3", tmp_path / "again")
     assert (tmp_path / "again").read_text() == f"the content of {lent}/new-3"
     put(alice, tmp_path, f"{lent}/last")
