@@ -1,6 +1,6 @@
 """Files of a distant home beside sshfs: the first bytes of each, and copied folders.
 
-    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3] [--only collective] [--one-port]
+    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3] [--only collective] [--one-port] [--nodes 1]
 
 Two network namespaces with a line between them (30 ms and 50 Mbit/s unless told otherwise), alice's home and an sshd in
 the one, bob's in the other. Both mount afresh for each round, in turns, and read files that nobody there opened before.
@@ -124,6 +124,7 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=3)
     options.add_argument("--only", choices=["collective"], help="without sshfs, which takes minutes")
     options.add_argument("--one-port", action="store_true", help="alice's firewall drops packets for her other ports")
+    options.add_argument("--nodes", type=int, default=1, help="alice's storage nodes, one for each disk")
     asked = options.parse_args()
     rows: dict[str, list[Figures]] = defaultdict(list)
     with ExitStack() as stack:
@@ -143,6 +144,9 @@ def main() -> None:
         alice.start()
         bob.start()
         homes.connected()
+        machines = [alice.add_node() for _ in range(1, asked.nodes)]
+        if asked.one_port:
+            drop_ports(there, [machine.ports[2] for machine in machines])
         files = folder / "files"
         make_files(files, asked.rounds)
         alice.ok("datastore", "create", "/media", "--replicas", "1")

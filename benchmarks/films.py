@@ -1,6 +1,6 @@
 """Films of a distant home: how long a player waits for them, and what a media server's scan fetches.
 
-    python benchmarks/films.py [--delay MS] [--rate MBIT] [--rounds 3] [--scanned 40]
+    python benchmarks/films.py [--delay MS] [--rate MBIT] [--rounds 3] [--scanned 40] [--nodes 1]
 
 alice has films as ffmpeg makes them, Matroska and MP4, with their indexes at the end. bob mounts her library with a
 disk cache, over a line of 140 ms and 40 Mbit/s unless told otherwise. mpv says when it shows the first picture of a
@@ -61,7 +61,7 @@ def run_ffmpeg(*words: object) -> None:
 
 
 @contextlib.contextmanager
-def two_homes(folder: Path, line: Line, scanned: int) -> Iterator[Home]:
+def two_homes(folder: Path, line: Line, scanned: int, nodes: int) -> Iterator[Home]:
     """bob's home, which sees alice's films."""
     with contextlib.ExitStack() as stack:
         network = Network()
@@ -74,6 +74,8 @@ def two_homes(folder: Path, line: Line, scanned: int) -> Iterator[Home]:
         alice.start()
         bob.start()
         homes.connected()
+        for _ in range(1, nodes):
+            alice.add_node()
         make_films(folder / "films", scanned)
         alice.ok("datastore", "create", "/media", "--replicas", "1")
         alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
@@ -201,11 +203,12 @@ def main() -> None:
     options.add_argument("--rate", type=float, default=40.0, metavar="MBIT", help="each way")
     options.add_argument("--rounds", type=int, default=3)
     options.add_argument("--scanned", type=int, default=40, metavar="FILMS")
+    options.add_argument("--nodes", type=int, default=1, help="alice's storage nodes, one for each disk")
     asked = options.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="films-"))
     folder.chmod(0o755)
     try:
-        with two_homes(folder, Line(rtt_ms=asked.delay, mbit=asked.rate), asked.scanned) as bob:
+        with two_homes(folder, Line(rtt_ms=asked.delay, mbit=asked.rate), asked.scanned, asked.nodes) as bob:
             wait_of_player(bob, folder, asked.rounds)
             scans(bob, folder)
     finally:

@@ -104,6 +104,7 @@ class Home:
     http: bool = True  # not in the first release
     endpoints: list[str] = field(default_factory=list)  # in place of that one
     prefix: list[str] = field(default_factory=list)  # words before each command: where it runs (support/networks)
+    nodes: list[subprocess.Popen[bytes]] = field(default_factory=list)  # of `add_node`
 
     @property
     def endpoint(self) -> str:
@@ -183,6 +184,18 @@ class Home:
         line = self.coordinator.stdout.readline() if readable else ""
         assert line.startswith("ready"), f"{self.name} did not start:\n{(self.path / 'coordinator.log').read_text()}"
 
+    def add_node(self) -> Home:
+        """Enrol and start a node for a further disk as large as the first, and wait until it answers."""
+        name = f"node-{len(self.nodes) + 2:02}"
+        machine = Home(self.path.with_name(f"{self.name}-{name}"), name, prefix=self.prefix)
+        code = self.ok("enroll", "token", "--as", name, "--json").json["code"]
+        machine.ok("enroll", "--token", f"{code}@{self.address.replace('0.0.0.0', '127.0.0.1')}:{self.ports[0]}")
+        words = machine.command("node", "--storage", self.storage, "--lane", f"{self.address}:{machine.ports[2]}")
+        with (machine.path / "node.log").open("ab") as log:
+            self.nodes.append(subprocess.Popen(words, stdout=log, stderr=log))
+        wait_for(lambda: any(row["answers"] and name in row["address"] for row in self.status()["nodes"]), name)
+        return machine
+
     def kill(self, number: int = signal.SIGKILL) -> None:
         """Send a signal to the coordinator and its node at once."""
         assert self.coordinator is not None
@@ -237,6 +250,9 @@ class Home:
                 directory = json.loads(row.read_text())["directory"]
                 if self.run("umount", directory).code:  # its network namespace is gone, for one
                     subprocess.run(["umount", "-l", directory], capture_output=True, check=False)
+        for node in self.nodes:
+            node.kill()
+            node.wait()
         if self.coordinator is not None:
             os.killpg(self.coordinator.pid, signal.SIGCONT)
             self.kill()
