@@ -27,3 +27,6 @@ def test_a_film_that_fits_no_single_disk_is_spread_and_so_is_its_edit(federation
     alice.kill()
     bob.ok("get", "/media/film", tmp_path / "got")
     assert (tmp_path / "got").read_bytes() == film.read_bytes()
+    bob.nodes[0].kill()
+    bob.ok("get", "/media/film", tmp_path / "from both disks")
+    assert (tmp_path / "from both disks").read_bytes() == film.read_bytes()

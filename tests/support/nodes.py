@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 from collective.catalog import VersionReference
 from collective.catalog.entries.entry import key_name_of
@@ -33,6 +34,7 @@ from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.upload import Uploaded, UploadPlan, upload
+from collective.transfer.nodes.chunk_locator import ChunkLocator
 from collective.transfer.nodes.service import NodeService, node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -218,6 +220,11 @@ class World:
             await source.fill(index, 0, -(-len(out) // 65_536), out)
             whole += out
         return bytes(whole)
+
+
+def relay_of_one_node(read_beginnings: object) -> Mock:
+    """For a `FederationService` whose home has no running node."""
+    return Mock(locator=ChunkLocator(Mock(all=lambda: [Mock()])), read_beginnings=read_beginnings)
 
 
 class Connection:

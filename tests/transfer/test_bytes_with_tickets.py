@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from support.clocks import ManualClock
-from support.nodes import CLOCK, Parts
+from support.nodes import CLOCK, Parts, relay_of_one_node
 
 from collective.catalog.permissions import Verdict
 from collective.core.errors import Corrupt
@@ -48,8 +48,8 @@ async def test_what_comes_with_a_ticket(size_bytes: int, asked: dict[str, bool],
     layout = feed_pb2.Layout(size_bytes=size_bytes, pages=[b"name"] if size_bytes else [])
     read: list[tuple[str, ChunkReference, int]] = []
 
-    async def read_chunks(member: str, wanted: list[tuple[ChunkReference, int]]) -> list[tuple[bytes, bytes]]:
-        read.extend((member, chunk, count) for chunk, count in wanted)
+    async def read_beginnings(member: str, wanted: list[Any]) -> list[tuple[bytes, bytes]]:
+        read.extend((member, chunk, count) for _, chunk, count in wanted)
         if away:
             raise TimeoutError
         return [(b"hashes", b"sealed")] * len(wanted)
@@ -64,10 +64,10 @@ async def test_what_comes_with_a_ticket(size_bytes: int, asked: dict[str, bool],
     service: Any = object.__new__(FederationService)
     parts = {
         "catalog": SimpleNamespace(reader=reader, clock=CLOCK, observer=SILENT),
-        "read_chunks": read_chunks,
+        "relay": relay_of_one_node(read_beginnings),
         "endpoints": [],
         "credentials": SimpleNamespace(identity=SimpleNamespace(address=SimpleNamespace(domain=ALICE))),
-        "nodes": SimpleNamespace(locations_to_read=list),
+        "nodes": SimpleNamespace(locations_to_read=list, all=list),
         "tickets": SimpleNamespace(read=lambda bearer, layout_hash: (b"ticket", 1)),
     }
     for name, part in parts.items():

@@ -12,7 +12,7 @@ from support.nodes import World
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import RelayService
+from collective.transfer.nodes.relay import Beginning, RelayService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
@@ -46,10 +46,19 @@ async def test_an_upload_is_not_refused_for_one_late_status() -> None:
 
 
 async def test_reads_of_a_hung_disk_leave_the_shared_threads_free() -> None:
-    """A coordinator needs them for its status."""
+    """A coordinator needs them for its status. Its other disks are read meanwhile."""
     answers = threading.Event()
-    disks = Mock(read_beginnings=lambda wanted: answers.wait(5) and [(b"list", b"bytes")])
-    relay, wanted = RelayService(Mock(), Mock(), Mock(), Mock(), disks=disks), [(Mock(size_bytes=1), 1)]
-    reads = [relay.read_chunks(f"member {number}", wanted) for number in range(32)]
-    found = await asyncio.gather(*reads, asyncio.to_thread(answers.set))
+    relay = RelayService(Mock(), Mock(), Mock(), Mock(monotonic=float), disks=Mock(folder_of=str))
+    hung, good = ([Beginning(Mock(address=Mock(local_part=name)), Mock(size_bytes=1), 1)] for name in ("hung", "good"))
+
+    def read(folder: str, wanted: object) -> object:
+        return (folder == "good" or answers.wait(5)) and [(b"list", b"bytes")]
+
+    async def meanwhile() -> None:
+        await relay.read_beginnings("another member", good)
+        await asyncio.to_thread(answers.set)
+
+    with patch("collective.transfer.content.own_disk.read_beginnings", read):
+        reads = [relay.read_beginnings(f"member {number}", hung) for number in range(32)]
+        found = await asyncio.gather(*reads, meanwhile())
     assert found[0] == [(b"list", b"bytes")]

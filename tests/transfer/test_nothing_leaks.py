@@ -32,6 +32,7 @@ from collective.core.errors import CollectiveError
 from collective.identity import ComponentKind, PeerIdentity, generate_signing_key
 from collective.net.methods import Caller, Handler
 from collective.transfer.api.federation import FederationService, for_member
+from collective.transfer.nodes.relay import RelayService
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.reservation_service import ReservationService
@@ -71,14 +72,15 @@ class Home:
             name: inode_numbers.lease_numbers(catalog.writer, self.store, f"{name}.media.collective", 1).start
             for name in MEMBERS
         }
-        nodes: Any = SimpleNamespace(locations_to_read=list, all_read_many_layouts=lambda: False)
+        nodes: Any = SimpleNamespace(all=list, locations_to_read=list, all_read_many_layouts=lambda: False)
         tickets = TicketIssuer(self.alice.domain, generate_signing_key(), SYSTEM)
         unused: Any = None
         copies = ReplicaReceiver(catalog, nodes, tickets, lambda: 0)
         credentials: Any = SimpleNamespace(
             identity=SimpleNamespace(address=FederatedAddress("coord", self.alice.domain))
         )
-        service = FederationService(catalog, nodes, tickets, unused, unused, credentials, [], self._read_chunks)
+        relay = RelayService(nodes, unused, unused, SYSTEM)
+        service = FederationService(catalog, nodes, tickets, unused, unused, credentials, [], relay)
         self.handlers: dict[str, Handler] = {
             "open_version": service.open_version,
             "open_versions": service.open_versions,
@@ -87,9 +89,6 @@ class Home:
             "complete_copy": for_member(copies.complete),
         }
         self.reservations = ReservationService(self.alice.submit)
-
-    async def _read_chunks(self, member: str, chunks: object) -> list[tuple[bytes, bytes]]:
-        return []
 
     async def ask(self, member: str, method: str, request: Message) -> Answer:
         """What a member's coordinator is told."""

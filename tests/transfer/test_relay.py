@@ -25,7 +25,7 @@ from collective.net.methods import Caller, answered_by_release
 from collective.net.paths.table import Paths
 from collective.transfer.content.holder import ConnectionPool, Holder
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import RelayService, relay_handlers
+from collective.transfer.nodes.relay import Beginning, RelayService, relay_handlers
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 BLOCKED = "127.0.0.1:1"  # nothing listens there
@@ -139,7 +139,8 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
     ) -> control_pb2.OpenVersionReply:
         assert with_content
         opened = await world.open(holder, store_id, version_id)
-        ((opened.hashes, opened.sealed),) = await world.service.read_chunks("carol.media.collective", [(chunk, 2)])
+        wanted = [Beginning(*world.directory.all(), chunk, 2)]
+        ((opened.hashes, opened.sealed),) = await world.service.read_beginnings("carol.media.collective", wanted)
         if damaged:
             opened.sealed = bytes(len(opened.sealed))
         return opened

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from support.nodes import CLOCK, Parts
+from support.nodes import CLOCK, Parts, relay_of_one_node
 
 from collective.catalog.permissions import Verdict
 from collective.core.errors import NotFound, Refused, Unreachable
@@ -119,8 +119,8 @@ def service(*, may: bool, pages: int = 1, size_bytes: int = 0, old_node: bool = 
     def layout(version: bytes) -> feed_pb2.Layout:
         return feed_pb2.Layout(layout_hash=version, pages=[b"name"] * pages, size_bytes=size_bytes)
 
-    async def read_chunks(member: str, wanted: list[tuple[ChunkReference, int]]) -> list[tuple[bytes, bytes]]:
-        return [(b"hashes", bytes(count * SEGMENT_BYTES)) for _, count in wanted]
+    async def read_beginnings(member: str, wanted: list[Any]) -> list[tuple[bytes, bytes]]:
+        return [(b"hashes", bytes(count * SEGMENT_BYTES)) for *_, count in wanted]
 
     reader = SimpleNamespace(
         datastores=list,
@@ -137,10 +137,11 @@ def service(*, may: bool, pages: int = 1, size_bytes: int = 0, old_node: bool = 
     parts = {
         "catalog": SimpleNamespace(reader=reader, clock=CLOCK, observer=SILENT),
         "endpoints": [],
-        "read_chunks": read_chunks,
+        "relay": relay_of_one_node(read_beginnings),
         "credentials": SimpleNamespace(identity=SimpleNamespace(address=SimpleNamespace(domain=ALICE))),
         "nodes": SimpleNamespace(
             locations_to_read=lambda: [control_pb2.NodeLocation(address="node")],
+            all=list,
             all_read_many_layouts=lambda: not old_node,
         ),
         "tickets": SimpleNamespace(read=lambda bearer, *layouts: (b"for " + b" and ".join(layouts), 1)),

@@ -23,18 +23,18 @@ class DiskReader:
     folders: Callable[[], Sequence[Path]]
     folder_of: Callable[[str], Path | None] = lambda node: None
 
-    def read_beginnings(self, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
-        """The hash lists of several chunks and their first encrypted segments, by (id, encrypted size, segments); None
-        for what no disk here has whole. The disks read all of them at the same time. Blocks."""
-        folders = self.folders()
-        with ExitStack() as opened:
-            files: list[OpenFile | None] = [None] * len(wanted)
-            for index, (id_, size_bytes, segments) in enumerate(wanted):
-                with suppress(NotFound, OSError):
-                    files[index] = file = opened.enter_context(_open(folders, id_, size_bytes))
-                    os.posix_fadvise(file.descriptor, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
-                    file.prefetch_hash_list()
-            return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
+
+def read_beginnings(folder: Path, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
+    """The hash lists of several chunks and their first encrypted segments, by (id, encrypted size, segments); None
+    for what the disk does not have whole. It reads all of them at the same time. Blocks."""
+    with ExitStack() as opened:
+        files: list[OpenFile | None] = [None] * len(wanted)
+        for index, (id_, size_bytes, segments) in enumerate(wanted):
+            with suppress(NotFound, OSError):
+                files[index] = file = opened.enter_context(_open([folder], id_, size_bytes))
+                os.posix_fadvise(file.descriptor, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
+                file.prefetch_hash_list()
+        return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
 
 
 def read_run(

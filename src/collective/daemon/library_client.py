@@ -96,22 +96,25 @@ async def dial_own_coordinator(side: ReadSide, handlers: Mapping[int, DataHandle
 async def stay_connected(side: ReadSide) -> None:
     """Dial the other members before the first read asks for them, and keep the connections. Ends by cancellation."""
 
+    async def connects(component: control_pb2.NodeLocation) -> bool:
+        try:
+            await side.fetcher.connections.get(component, 0)
+        except CollectiveError:  # its data port may be closed
+            return False
+        return True
+
     async def greet(domain: str) -> None:
         absences = side.fetcher.absences
         with contextlib.suppress(CollectiveError):
             addresses = [endpoint.lane for endpoint in side.peer_directory.endpoints(domain) if endpoint.lane]
-            with contextlib.suppress(CollectiveError):  # its data port may be closed
-                await side.fetcher.connections.get(
-                    control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses), 0
-                )
+            await connects(control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses))
             try:
                 reply = await side.provider.ping(domain)
             except CollectiveError as error:
                 absences.failed(domain, error)
                 raise
-            for node in reply.nodes[:MOST_KEPT_CONNECTIONS]:
-                await side.fetcher.connections.get(side.coordinators.located(domain, node), 0)
-            if reply.nodes:  # its coordinator alone has no bytes
+            nodes = [side.coordinators.located(domain, node) for node in reply.nodes[:MOST_KEPT_CONNECTIONS]]
+            if nodes and all(await asyncio.gather(*map(connects, nodes))):  # its coordinator alone has no bytes
                 absences.answered(domain)
             if side.provider.is_far(domain):  # the first ping may have waited for handshakes
                 await side.provider.ping(domain)

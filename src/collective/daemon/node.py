@@ -23,7 +23,7 @@ from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
-from collective.daemon.own_disks import note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
+from collective.daemon.own_disks import folder_id, note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
 from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
@@ -106,6 +106,8 @@ async def run_node(
             labels=settings.labels,
             storage_path=settings.storage_path,
             reads_many_layouts=True,
+            folder_id=await asyncio.to_thread(folder_id, Path(settings.storage_path)),
+            limits_reads=settings.limits.limit_reads,
         )
         async with asyncio.TaskGroup() as group:
             registering = group.create_task(registration.keep(request, places, host, port))

@@ -5,14 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
+from functools import partial
 from pathlib import Path
 
 from collective.chunks import DiskReader
-from collective.chunks.disk import MARKER
-from collective.core.disk_threads import unless_hung
+from collective.chunks.disk import BOOT_ID, MARKER, file_system_name
+from collective.core.address import parse_address
+from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
+from collective.wire import control_pb2
 
 SUFFIX = ".folder"
 LIMITED = ".limited"  # beside that note, while the node limits its reads
@@ -48,9 +51,40 @@ def note_limits(home: HomeFolder, node: str, *, limits_reads: bool) -> None:
     note = home.path / f"{node}{LIMITED}"
     with contextlib.suppress(OSError):
         if limits_reads:
-            note.touch()
+            note.touch(exist_ok=False)
         else:
             note.unlink()
+
+
+def folder_id(folder: Path) -> bytes:
+    """The same for all processes of this machine that see this very folder; empty where there is none. Blocks."""
+    try:
+        return b"%s %d" % (file_system_name(folder), folder.stat().st_ino)
+    except OSError:
+        return b""
+
+
+class LocalNodes:
+    """For a coordinator: notes the disks of nodes that run on its machine with a home folder of their own."""
+
+    def __init__(self, home: HomeFolder) -> None:
+        self._home = home
+        self._thread = DiskThreads(1)
+
+    def registered(self, request: control_pb2.RegisterNodeRequest) -> None:
+        """Returns at once: the disk may hang."""
+        self._thread.submit(partial(self._note, request))
+
+    def _note(self, request: control_pb2.RegisterNodeRequest) -> None:
+        node, folder = parse_address(request.federated_address).local_part, Path(request.storage_path)
+        if request.folder_id.startswith(BOOT_ID.read_bytes().strip()) and request.folder_id == folder_id(folder):
+            note_limits(self._home, node, limits_reads=request.limits_reads)
+            note_disk(self._home, node, folder)
+        elif not (self._home.path / f"{node}.disk").exists():  # else the node keeps its note itself
+            (self._home.path / f"{node}{SUFFIX}").unlink(missing_ok=True)
+
+    def close(self) -> None:
+        self._thread.close()
 
 
 def noted_disk(home: HomeFolder, node: str) -> str:

@@ -337,6 +337,7 @@ class OpenVersionReply(_message.Message):
     SEALED_FIELD_NUMBER: _builtins.int
     SEALED_BYTES_FIELD_NUMBER: _builtins.int
     READERS_FIELD_NUMBER: _builtins.int
+    HOLDING_NODE_FIELD_NUMBER: _builtins.int
     signed_ticket: _builtins.bytes
     expires_milliseconds: _builtins.int
     hashes: _builtins.bytes
@@ -345,6 +346,8 @@ class OpenVersionReply(_message.Message):
     """all segments of a version of up to 128 KiB, the first one of others"""
     sealed_bytes: _builtins.int
     """of OpenVersions: so many of them stand behind the message (see CallReply)"""
+    holding_node: _builtins.str
+    """the address of the node that has the first chunk, if there are several"""
     @_builtins.property
     def layout(self) -> _feed_pb2.Layout: ...
     @_builtins.property
@@ -374,10 +377,11 @@ class OpenVersionReply(_message.Message):
         sealed: _builtins.bytes = ...,
         sealed_bytes: _builtins.int = ...,
         readers: _abc.Iterable[_builtins.str] | None = ...,
+        holding_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_milliseconds", b"expires_milliseconds", "hashes", b"hashes", "key_pages", b"key_pages", "layout", b"layout", "nodes", b"nodes", "pages", b"pages", "readers", b"readers", "sealed", b"sealed", "sealed_bytes", b"sealed_bytes", "signed_ticket", b"signed_ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_milliseconds", b"expires_milliseconds", "hashes", b"hashes", "holding_node", b"holding_node", "key_pages", b"key_pages", "layout", b"layout", "nodes", b"nodes", "pages", b"pages", "readers", b"readers", "sealed", b"sealed", "sealed_bytes", b"sealed_bytes", "signed_ticket", b"signed_ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -924,6 +928,8 @@ class RegisterNodeRequest(_message.Message):
     READS_MANY_LAYOUTS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     PROBLEM_HINT_FIELD_NUMBER: _builtins.int
+    FOLDER_ID_FIELD_NUMBER: _builtins.int
+    LIMITS_READS_FIELD_NUMBER: _builtins.int
     federated_address: _builtins.str
     capacity: _builtins.int
     storage_path: _builtins.str
@@ -936,6 +942,10 @@ class RegisterNodeRequest(_message.Message):
     know these refuse the call.
     """
     problem_hint: _builtins.str
+    folder_id: _builtins.bytes
+    """boot id, device and inode of storage_path: tells whether the coordinator sees it too"""
+    limits_reads: _builtins.bool
+    """programs of its machine must not read that folder past it"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -954,10 +964,12 @@ class RegisterNodeRequest(_message.Message):
         reads_many_layouts: _builtins.bool = ...,
         problem: _builtins.str = ...,
         problem_hint: _builtins.str = ...,
+        folder_id: _builtins.bytes = ...,
+        limits_reads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "labels", b"labels", "problem", b"problem", "problem_hint", b"problem_hint", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "folder_id", b"folder_id", "labels", b"labels", "limits_reads", b"limits_reads", "problem", b"problem", "problem_hint", b"problem_hint", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from collective.daemon.coordinator.services import build_gossip, build_snapshots
 from collective.daemon.coordinator.storage import Storage
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.mdns import LocalDiscovery
+from collective.daemon.own_disks import LocalNodes
 from collective.daemon.unsent_changes import read_unsent
 from collective.health.component_findings import (
     REPLACED_MEND,
@@ -67,6 +68,7 @@ class CoordinatorServices:
         clock, observer = context.clock, context.observer
         self.watch = LoopWatch(clock, observer)
         self.audit = AuditLog(context.home.path, clock, context.observer)
+        self.local_nodes = LocalNodes(context.home)
         self.http = HttpService(observer)
         alerts = context.config.alerts
         self.alerts = AlertService(
@@ -111,9 +113,10 @@ class CoordinatorServices:
             renew=lambda certificate: next_certificate(context.home.identity, certificate, context.clock.wall()),
             credentials=context.home_keys.coordinator,
             endpoints=context.endpoints,
-            read_chunks=self.storage.relay.read_chunks,
+            relay=self.storage.relay,
             reached_at=self.inbound.reached_at,
             has_compared=self.storage.chunk_repair.has_compared,
+            on_registration=self.local_nodes.registered,
         )
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(
@@ -217,6 +220,7 @@ class CoordinatorServices:
         await self.writing.close()
         await self.storage.holder_connections.close()
         self.audit.close()
+        self.local_nodes.close()
         await self.context.close()
 
     @cached_property

@@ -7,7 +7,7 @@ catalogue first whether the caller may. Absent and forbidden are answered alike.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -18,13 +18,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.catalog import Catalog
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import CollectiveError, NotFound, Refused
-from collective.core.layout import PAGE_OF_ONE_BYTES, SEGMENT_BYTES, ChunkReference, decode_page, segment_count
+from collective.core.layout import PAGE_OF_ONE_BYTES, SEGMENT_BYTES, decode_page, segment_count
 from collective.core.sizes import KIB, MIB
 from collective.identity import ComponentKind, Credentials, PeerIdentity, fingerprint
 from collective.identity.certificates import parse_certificate
 from collective.net.methods import Caller, Handler
 from collective.transfer.content.tickets_ahead import VERSIONS_REPORTED
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.relay import Beginning, RelayService
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
 from collective.transfer.time_slices import by_count
@@ -39,9 +40,7 @@ INLINE_CONTENT_BYTES = 128 * KIB  # two segments: 20 ms at 50 Mbit/s, where a da
 INLINE_SECONDS = 0.5  # for the own node; the caller can ask it itself
 BEGINNINGS_BYTES = 2 * MIB  # in one answer: the first bytes of 16 to 32 files
 BEGINNINGS_SECONDS = 2.0  # the files are not opened yet, so no program waits
-ReadChunks = Callable[[str, Sequence[tuple[ChunkReference, int]]], Awaitable[list[tuple[bytes, bytes]]]]
-"""(member that asks, chunks and how many segments of each) -> their hash lists and first encrypted segments, from own
-nodes; empty for what is not at hand."""
+_Located = tuple[control_pb2.OpenVersionReply, Beginning]
 
 
 def for_member(answer: Callable[[str, Any], object]) -> Handler:
@@ -60,9 +59,10 @@ class FederationService:
     renew: Callable[[x509.Certificate], x509.Certificate | None]
     credentials: Credentials
     endpoints: Sequence[feed_pb2.Endpoint]
-    read_chunks: ReadChunks
+    relay: RelayService
     reached_at: Callable[[str, str], None] = lambda member, place: None
     has_compared: Callable[[], bool] = lambda: True
+    on_registration: Callable[[control_pb2.RegisterNodeRequest], None] = lambda request: None
 
     @property
     def own_address(self) -> FederatedAddress:
@@ -81,8 +81,9 @@ class FederationService:
                 member.domain for member in self.catalog.reader.members() if member.domain != identity.member_domain
             )
             reply.readers.extend(one for one in others if self.tickets.may_read_now(one, layout.layout_hash))
+        located = await self._locate([reply])
         if request.with_content if _is_small(layout) else request.with_beginning:
-            for _, hashes, encrypted in await self._beginnings(identity.member_domain, [reply], INLINE_SECONDS):
+            for _, hashes, encrypted in await self._beginnings(identity.member_domain, located, INLINE_SECONDS):
                 reply.hashes, reply.sealed = hashes, encrypted
         return reply
 
@@ -112,8 +113,8 @@ class FederationService:
                         opened.CopyFrom(self._opened(identity, layout, pages, ticket if whole else None))
                 size_bytes += opened.ByteSize()
             await asyncio.sleep(0)
+        given = await self._locate(reply.versions)
         if request.with_beginnings and caller.attached is not None:
-            given = [opened for opened in reply.versions if opened.signed_ticket]
             for opened, hashes, encrypted in await self._beginnings(identity.member_domain, given, BEGINNINGS_SECONDS):
                 opened.hashes, opened.sealed_bytes = hashes, len(encrypted)
                 caller.attached.append(encrypted)
@@ -140,28 +141,39 @@ class FederationService:
         small = [layout for layout in layouts if len(layout.pages) == len(layout.key_pages) == 1]
         return self.catalog.reader.pages([name for layout in small for name in (layout.pages[0], layout.key_pages[0])])
 
-    async def _beginnings(
-        self, member: str, replies: Sequence[control_pb2.OpenVersionReply], timeout_seconds: float
-    ) -> list[tuple[control_pb2.OpenVersionReply, bytes, bytes]]:
-        """(answer, the first chunk's hash list, first encrypted segments), where they are at hand; of a small version
-        all segments."""
-        wanted: list[tuple[control_pb2.OpenVersionReply, ChunkReference, int]] = []
-        size_bytes = 0
-        for reply in replies:
-            if not reply.layout.pages or size_bytes >= BEGINNINGS_BYTES:
-                continue
-            page = reply.pages[0] if reply.pages else self._page(reply.layout.pages[0])
-            chunk = decode_page(page[:PAGE_OF_ONE_BYTES])[0]
-            if chunk.id is not None:
+    async def _locate(self, replies: Sequence[control_pb2.OpenVersionReply]) -> list[_Located]:
+        """Name in each answer the node that has its first chunk. Returns what can go with the tickets: the first
+        segment, of a small version all."""
+        firsts = []
+        for reply in (one for one in replies if one.layout.pages):
+            page = reply.pages[0] if reply.pages else self.catalog.reader.page(reply.layout.pages[0])
+            if page and (chunk := decode_page(page[:PAGE_OF_ONE_BYTES])[0]).id is not None:
+                firsts.append((reply, chunk))
+        nodes, are_several = await self.relay.locator.locate(chunk for _, chunk in firsts), len(self.nodes.all()) > 1
+        located = []
+        for reply, chunk in firsts:
+            if (node := nodes.get(chunk.id)) is not None:
+                if are_several:
+                    reply.holding_node = str(node.address)
                 segments = segment_count(INLINE_CONTENT_BYTES) if _is_small(reply.layout) else 1
-                wanted.append((reply, chunk, segments))
-                size_bytes += min(segments * SEGMENT_BYTES, chunk.size_bytes)
+                located.append((reply, Beginning(node, chunk, segments)))
+        return located
+
+    async def _beginnings(
+        self, member: str, located: Sequence[_Located], timeout_seconds: float
+    ) -> list[tuple[control_pb2.OpenVersionReply, bytes, bytes]]:
+        """(answer, the first chunk's hash list, first encrypted segments), where they are at hand."""
+        wanted, size_bytes = [], 0
+        for _, beginning in located:
+            if size_bytes < BEGINNINGS_BYTES:
+                wanted.append(beginning)
+                size_bytes += min(beginning.segments * SEGMENT_BYTES, beginning.chunk.size_bytes)
         try:
             async with asyncio.timeout(timeout_seconds):
-                found = await self.read_chunks(member, [(chunk, segments) for _, chunk, segments in wanted])
+                found = await self.relay.read_beginnings(member, wanted)
         except TimeoutError:
             return []  # the reader asks the nodes, and gets the reason
-        return [(reply, *beginning) for (reply, _, _), beginning in zip(wanted, found, strict=True) if beginning[1]]
+        return [(reply, *read) for (reply, _), read in zip(located, found, strict=False) if read[1]]
 
     def _locations(self) -> list[control_pb2.NodeLocation]:
         """Our nodes, and this coordinator last: it relays for readers who cannot dial a node."""
@@ -200,6 +212,7 @@ class FederationService:
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} registers as {request.federated_address}")
         self.nodes.register(request, self.endpoints)
+        self.on_registration(request)
         return control_pb2.RegisterNodeReply(
             signing_certificate=self.signing_certificate.public_bytes(Encoding.DER),
             policy_epoch=self.tickets.policy_epoch,

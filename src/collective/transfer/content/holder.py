@@ -67,6 +67,7 @@ class Holder:
     _renew_at: float = 0.0  # wall
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
     _routes: Sequence[NodeRoute] = ()
+    _holding: NodeRoute | None = None  # to the one of several nodes that has the first chunk, if the ticket says so
     _route: NodeRoute | None = None  # that led to the last bytes; None: gRPC did
     _route_of: dict[bytes, NodeRoute | None] = field(default_factory=lambda: BoundedMap(PLACED_CHUNKS_KEPT))  # by chunk
     _turn: int = 0
@@ -78,8 +79,8 @@ class Holder:
 
     @property
     def node_name(self) -> str:
-        """Of the node that gave the last bytes, or of the only one that the ticket names; else ""."""
-        is_known = self._route_of or sum(not route.stands_in for route in self._routes) == 1
+        """Of the node that gave the last bytes, or that has the version by its ticket; else ""."""
+        is_known = self._route_of or self._holding or sum(not route.stands_in for route in self._routes) == 1
         return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
 
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
@@ -120,15 +121,18 @@ class Holder:
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened, self.refuses_ticket = opened, False
         self._routes = [NodeRoute(node, self.connections) for node in opened.nodes]
-        self._route = next(iter(self._routes), None)
+        named = (route for route in self._routes if route.node.address == opened.holding_node and not route.stands_in)
+        self._holding = next(named, None)
+        self._route = self._holding or next(iter(self._routes), None)
         self._route_of.clear()
         ends = opened.expires_milliseconds / 1000
         self._renew_at = min(max(ends - RENEW_BEFORE_SECONDS, (self.clock.wall() + ends) / 2), self._ends())
         return opened
 
-    def _all_routes(self, opened: control_pb2.OpenVersionReply) -> Iterator[NodeRoute | StreamRoute]:
-        """Those to its nodes and its coordinator; then gRPC, where that may lead further."""
-        yield from self._routes  # as they are now: a renewed ticket brings others
+    def _all_routes(self, opened: control_pb2.OpenVersionReply, chunk_id: bytes) -> Iterator[NodeRoute | StreamRoute]:
+        """Those to its nodes, the likeliest first, and its coordinator; then gRPC, where that may lead further."""
+        last = self._route_of.get(chunk_id, self._route)
+        yield from sorted(self._routes, key=lambda one: (one.stands_in, one is not last, one is not self._holding))
         if not self.connections.is_last_resort(opened.nodes[-1].address):
             yield StreamRoute(partial(self.provider.read_segments, self.domain), opened)
 
@@ -175,10 +179,12 @@ class Holder:
             self.opened = None  # they register within seconds, and the ticket would last for minutes
             raise Unreachable(f"{self.domain} has no storage node at the moment")
         reasons: list[CollectiveError] = [NotFound(f"{self.domain} does not have that chunk")]
-        unreached = False
-        for route in self._all_routes(opened):
+        unreached = needs_relay = False
+        for route in self._all_routes(opened, wanted.request.chunk_id):
             if route.stands_in and not unreached:
                 break  # the nodes themselves have answered
+            if needs_relay and not route.stands_in:
+                continue  # each would cost a round trip, and the coordinator asks them anyway
             began = self.clock.monotonic()
             try:
                 got = await route.read(wanted, into)
@@ -186,6 +192,7 @@ class Holder:
                 if isinstance(error, Refused) and opened is self.opened:  # else another read has a new one
                     self.opened = None
                 unreached = isinstance(error, Unreachable) or (unreached and not route.stands_in)
+                needs_relay |= route is self._holding and isinstance(error, Unreachable)
                 if not isinstance(reasons[0], Refused):  # that node may be the one with the chunk
                     reasons = [error.bare()]
                 continue

@@ -2,7 +2,7 @@
 
 the version's node is                   a run is read from
 known, and on this machine              its disk; where that fails from the node, which sets broken chunks aside
-one of several, or on another machine   the nodes: their indexes find a chunk without waking every disk
+unknown, or on another machine          the nodes: their indexes find a chunk without waking every disk
 silent, or its coordinator is           any disk here, and for a moment the node is not asked again
 """
 
@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.disk_reader import DiskReader, read_run
+from collective.chunks.disk_reader import DiskReader, read_beginnings, read_run
 from collective.core.clock import Clock
 from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, NotFound, Unreachable
@@ -36,7 +36,6 @@ class OwnDisk:
         self._clock = clock
         self._ask_again = float("-inf")
         self._folders: dict[str, tuple[float, Path | None]] = {}  # by node: valid until, and its folder
-        self._beginnings = DiskThreads(READERS)
         self._readers = defaultdict[tuple[Path, ...], DiskThreads](lambda: DiskThreads(READERS))
 
     async def read(
@@ -79,9 +78,21 @@ class OwnDisk:
                 return await self._read(run, memory, [folder], hashes=hashes)
         return None
 
-    async def read_beginnings(self, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
-        """As `DiskReader.read_beginnings`."""
-        return await asyncio.wrap_future(self._beginnings.submit(partial(self._disks.read_beginnings, wanted)))
+    async def read_beginnings(
+        self, nodes: Sequence[str], wanted: Sequence[tuple[bytes, int, int]]
+    ) -> list[tuple[bytes, bytes] | None]:
+        """As `read_beginnings`, each from the disk of its node, and all disks at once."""
+        reads = {}
+        for node in set(nodes):
+            if (folder := self._folder_of(node)) is not None:
+                there = [one for name, one in zip(nodes, wanted, strict=True) if name == node]
+                reads[node] = self._readers[folder,].submit(partial(read_beginnings, folder, there))
+        try:
+            found = {node: await asyncio.wrap_future(read) for node, read in reads.items()}
+        finally:
+            for read in reads.values():
+                read.cancel()
+        return [found[node].pop(0) if node in found else None for node in nodes]
 
     async def _read(
         self, run: Run, memory: memoryview, folders: Sequence[Path], *, hashes: bool
@@ -96,5 +107,5 @@ class OwnDisk:
         return known[1]
 
     def close(self) -> None:
-        for readers in (self._beginnings, *self._readers.values()):
+        for readers in self._readers.values():
             readers.close()

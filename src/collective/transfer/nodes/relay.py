@@ -3,7 +3,7 @@
     reader --PRESENT, PRESENT_PAGE, READ--> coordinator --READ without a handle--> own node
     reader --ReadSegments (gRPC stream)---> coordinator --READ without a handle--> own node
 
-Once the node of a version is known, its disk is read directly if it shares the coordinator's home folder.
+Once the node of a version is known, its disk is read directly if it is on this machine.
 
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
 coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from typing_extensions import Buffer
 
@@ -31,6 +32,7 @@ from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
 from collective.transfer.content.own_disk import OwnDisk
+from collective.transfer.nodes.chunk_locator import ChunkLocator
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_sessions import (
     HANDLES_PER_CONNECTION,
@@ -46,6 +48,14 @@ RANGES_PER_MEMBER = 8
 PART_SEGMENTS = 15  # whole segments in one message of the stream: just under 1 MiB
 HASHES_BYTES = 128 * 32  # the longest hash list, of a chunk of 8 MiB
 NODE_TIMEOUT_SECONDS = 10.0
+
+
+class Beginning(NamedTuple):
+    """So many first segments of a chunk, and the node that has it."""
+
+    node: NodeRecord
+    chunk: ChunkReference
+    segments: int
 
 
 @dataclass
@@ -68,6 +78,7 @@ class RelayService:
 
     def __post_init__(self) -> None:
         self.shown = TicketSessions(self.policy, self.clock)
+        self.locator = ChunkLocator(self.nodes)
         self._own_disk = OwnDisk(self.disks, self.clock) if self.disks is not None else None
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
@@ -118,31 +129,30 @@ class RelayService:
                 hashes, encrypted = await self._copy_from_nodes(part, size)
                 yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)
 
-    async def read_chunks(self, member: str, wanted: Sequence[tuple[ChunkReference, int]]) -> list[tuple[bytes, bytes]]:
-        """The hash lists of chunks and their first encrypted segments, so many of each, for a member that may read
-        them; empty for what cannot be had."""
-        if not wanted:
-            return []
-        asked = [(chunk.id or b"", encrypted_size(chunk.size_bytes), count) for chunk, count in wanted]
+    async def read_beginnings(self, member: str, wanted: Sequence[Beginning]) -> list[tuple[bytes, bytes]]:
+        """The hash lists and encrypted segments, for a member that may read them; empty for what cannot be had."""
+        asked = [(one.chunk.id or b"", encrypted_size(one.chunk.size_bytes), one.segments) for one in wanted]
         async with self._gates[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
             if self._own_disk is not None:
-                found = await self._own_disk.read_beginnings(asked)
-            others = [one for one, at_hand in zip(asked, found, strict=True) if at_hand is None]
-            from_nodes = iter(await asyncio.gather(*(self._beginning_from_nodes(*one) for one in others)))
+                found = await self._own_disk.read_beginnings([one.node.address.local_part for one in wanted], asked)
+            others = [(wanted[at].node, *asked[at]) for at, at_hand in enumerate(found) if at_hand is None]
+            from_nodes = iter(await asyncio.gather(*(self._beginning_from(*one) for one in others)))
             return [at_hand or next(from_nodes) for at_hand in found]
 
-    async def _beginning_from_nodes(self, id_: bytes, size: int, segments: int) -> tuple[bytes, bytes]:
+    async def _beginning_from(self, node: NodeRecord, id_: bytes, size: int, segments: int) -> tuple[bytes, bytes]:
         request = lane_pb2.ReadRequest(chunk_id=id_, segment_count=segments, with_hashes=True)
         try:
-            return await self._copy_from_nodes(request, size)
+            return await self._copy_from_nodes(request, size, node)
         except CollectiveError:
             return b"", b""
 
-    async def _copy_from_nodes(self, request: lane_pb2.ReadRequest, size: int) -> tuple[bytes, bytes]:
+    async def _copy_from_nodes(
+        self, request: lane_pb2.ReadRequest, size: int, first: NodeRecord | None = None
+    ) -> tuple[bytes, bytes]:
         """The hash list, if it is asked for, and the encrypted segments. Raises as `_from_nodes`."""
         buffer = memoryview(bytearray(_answer_bytes(request, size)))
-        _, (hashes, encrypted) = await self._from_nodes(request, size, buffer)
+        _, (hashes, encrypted) = await self._from_nodes(request, size, buffer, first)
         return hashes, bytes(encrypted)
 
     async def _from_nodes(
