@@ -197,6 +197,26 @@ class Rclone:
 
 
 @dataclass
+class FurtherNodes:
+    """Storage nodes beside a home's own. They call themselves fast, so that they get the files."""
+
+    count: int = 0
+    processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+
+    def start(self, home: DemoHome) -> None:
+        for name in (f"node-{number + 2:02}" for number in range(self.count)):
+            node = DemoHome(name, home.path.with_name(name), home.storage, _silent)
+            node.run(*home.ask("enroll", "token", "--as", name)["enroll"].split()[1:])
+            options = "--storage", node.storage, "--lane", f"127.0.0.1:{node.port}", "--label", "type=ssd"
+            self.processes[name] = spawn(node.words("node", *options), node.path / "node.log")
+        wait_until(lambda: sum(row["answers"] for row in home.status()["nodes"]) > self.count, "all nodes answering")
+
+    def stop(self) -> None:
+        for process in self.processes.values():
+            end_group(process)
+
+
+@dataclass
 class Collective:
     """alice stores (one copy, so nothing lies at the reader's), bob mounts."""
 
@@ -205,6 +225,7 @@ class Collective:
     parts: tuple[str, ...]
     pledge: str = "20GB"
     name: str = "collective"
+    nodes: FurtherNodes = field(default_factory=FurtherNodes)
     put_seconds: dict[str, float] = field(default_factory=dict)
     alice: DemoHome = field(init=False)
     bob: DemoHome = field(init=False)
@@ -229,6 +250,7 @@ class Collective:
             "--no-datastores",
         )
         alice.start()
+        self.nodes.start(alice)
         bundle = str(self.folder / "bob.bundle")
         alice.run("federation", "bundle", "--member", "bob", "--out", bundle)
         bob.run("federation", "join", "--bundle", bundle, "--endpoint", bob.endpoint)
@@ -255,10 +277,11 @@ class Collective:
     def stop(self) -> None:
         self.client.stop()
         self.bob.stop()
+        self.nodes.stop()
         self.alice.stop()
 
     def roots(self) -> dict[str, int]:
-        processes = {"server": self.alice.process, "reader's coordinator": self.bob.process}
+        processes = {"server": self.alice.process, "reader's coordinator": self.bob.process, **self.nodes.processes}
         roots = {role: process.pid for role, process in processes.items() if process is not None}
         return roots | {"client": self.client.process.pid if self.client.process else 0}
 
@@ -271,6 +294,7 @@ class CollectiveAtHome:
     source: Path
     folder: Path
     name: str = "collective"
+    nodes: FurtherNodes = field(default_factory=FurtherNodes)
     alice: DemoHome = field(init=False)
     client: DemoMount = field(init=False)
 
@@ -292,6 +316,7 @@ class CollectiveAtHome:
             "--no-datastores",
         )
         self.alice.start()
+        self.nodes.start(self.alice)
         self.alice.run("datastore", "create", "/media/bench", "--strategy", "media", "--replicas", "1")
 
     def mount(self) -> Path:
@@ -305,10 +330,12 @@ class CollectiveAtHome:
 
     def stop(self) -> None:
         self.client.stop()
+        self.nodes.stop()
         self.alice.stop()
 
     def roots(self) -> dict[str, int]:
         roots = {"server": self.alice.process.pid} if self.alice.process is not None else {}
+        roots |= {name: process.pid for name, process in self.nodes.processes.items()}
         return roots | {"client": self.client.process.pid if self.client.process else 0}
 
 

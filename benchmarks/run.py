@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any
 
 import checkout  # noqa: F401  # first: it finds everything below
-from contenders import Collective, CollectiveAtHome, Contender, Rclone, Sshfs
+from contenders import Collective, CollectiveAtHome, Contender, FurtherNodes, Rclone, Sshfs
 from glusterfs import Gluster
 from measures import (
     BIG_BYTES,
@@ -56,7 +56,7 @@ PARTS = {
     "streams": ("streams",),
 }
 WRITING = ("small", "documents", "write", "read-own")  # into an empty folder that the contender lets us write to
-NAMES = ("collective", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
+NAMES = ("collective", "four disks", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
 PROCESSOR = {  # what a turn cost, of all processes involved
     "read": ("cpu_seconds_per_gb",),
     "random": ("cpu_ms_per_read",),
@@ -162,7 +162,7 @@ def rounds(
                     note(f"{what} {number + 1}/{count} {contender.name}: {row}")
             results[what] = summary(what, rows)
         for contender in contenders:
-            if isinstance(contender, Collective):
+            if isinstance(contender, Collective) and not contender.nodes.count:
                 results["put_seconds"] = contender.put_seconds
 
 
@@ -170,6 +170,7 @@ def make_contenders(only: list[str], source: Path, folder: Path, parts: tuple[st
     """Those asked for, in the order of NAMES."""
     make: dict[str, Callable[[], Contender]] = {
         "collective": lambda: Collective(source, folder / "collective", parts),
+        "four disks": lambda: Collective(source, folder / "disks", parts, name="four disks", nodes=FurtherNodes(3)),
         "sshfs": lambda: Sshfs(source, folder / "sshfs"),
         "sshfs aes-gcm": lambda: Sshfs(source, folder / "sshfs-aes", "sshfs aes-gcm", "aes128-gcm@openssh.com"),
         "rclone off": lambda: Rclone(source, folder / "rclone-off", "off"),
@@ -183,6 +184,7 @@ def make_writing_contenders(only: list[str], source: Path, folder: Path) -> list
     """As above, each with a folder of its own that may be written to."""
     make: dict[str, Callable[[Path], Contender]] = {
         "collective": lambda own: CollectiveAtHome(own, folder / "w-collective"),
+        "four disks": lambda own: CollectiveAtHome(own, folder / "w-disks", "four disks", FurtherNodes(3)),
         "sshfs": lambda own: Sshfs(own, folder / "w-sshfs", writable=True),
         "sshfs aes-gcm": lambda own: Sshfs(
             own, folder / "w-sshfs-aes", "sshfs aes-gcm", "aes128-gcm@openssh.com", writable=True
