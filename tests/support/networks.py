@@ -178,6 +178,11 @@ class Network:
             self._line = line
         self._carry()
 
+    def limit_download(self, name: str, mbit: float) -> None:
+        """What a host can receive from all others together."""
+        port = f"p{list(self.hosts).index(name) + 1}"
+        _run(*f"tc -n {self._bridge} qdisc replace dev {port} root tbf rate {mbit}mbit burst 32k latency 200ms".split())
+
     def _carry(self) -> None:
         """Tell the program that takes the bridge's place how things stand."""
         if self._carrier is None:
