@@ -1965,3 +1965,34 @@ async def test_a_write_without_the_right_is_refused_while_the_database_keeps_cha
     mount.writing.view.change_counter = time.monotonic_ns
     with pytest.raises(Refused, match="has not given WRITE"):
         await create(mount, top(mount), b"new")
+
+
+@pytest.mark.parametrize("change", ["append", "append zeros", "truncate", "preallocate"])
+async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(home: Home, change: str) -> None:
+    put(home.coordinator.catalog, b"/media/log", b"one")
+    first, second = await home.mount(), await home.mount()
+    is_waiting, has_room = asyncio.Event(), asyncio.Event()
+
+    async def room(size_bytes: int) -> None:
+        is_waiting.set()
+        await has_room.wait()
+
+    mine, log = await first.files.create(top(first), b"log", file(), os.O_WRONLY | os.O_APPEND)
+    other = await second.files.open(log.ino, os.O_WRONLY | os.O_APPEND)
+    tail = b"three" if change == "append" else bytes(5)
+    with patch.object(first.writing.journal, "room", room):
+        if change == "truncate":
+            changing = first.files.set_attributes(log.ino, AttributeChange(size_bytes=11))
+        elif change == "preallocate":
+            changing = first.files.preallocate(log.ino, 0, 0, 11)
+        else:
+            changing = first.files.write(mine.handle, 3, tail)
+        waiting = asyncio.create_task(changing)
+        await is_waiting.wait()
+        await second.files.write(other.handle, 3, b"two")
+        has_room.set()
+        await waiting
+    first.files.release(mine.handle)
+    second.files.release(other.handle)
+    await asyncio.gather(first.settled(), second.settled())
+    assert stored(home, first) == {b"log": b"onetwo" + tail}

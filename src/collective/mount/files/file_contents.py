@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from collective.catalog.models import DataStore, Node, VersionReference
@@ -84,6 +84,16 @@ class FileContents:
             with suppress(Unreachable):
                 await self._leases.acquire(keys, LEASE_SECONDS)
 
+    @asynccontextmanager
+    async def _holding_again(self, node: Node) -> AsyncIterator[None]:
+        """Around a wait for room, during which another mount may take the lease. One that could not be had before is
+        not waited for twice."""
+        key = node.store_id or b"", node.number
+        was_held = self.write_back.is_new(*key) or self._leases.holds((key,))
+        yield
+        if was_held and not self._leases.holds((key,)):
+            await self.hold(node)
+
     def written(self, piece: Piece) -> bytes:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
@@ -96,10 +106,14 @@ class FileContents:
             return
         await self._check_size(node, end)
         if _is_zeros(data) and self._has_zeros(node, offset, end):
-            await self._room_for_zeros(node, offset, end)
+            async with self._holding_again(node):
+                await self._room_for_zeros(node, offset, end)
             file = self._begin(node)
             self._extend(file, file.size_bytes + len(data) if is_append else end)
         else:
+            if self._dirty.get(node.ino) is None:  # once begun, it would hold up a recall and keep its old base
+                async with self._holding_again(node):
+                    await self._journal.room(len(data))
             file = self._begin(node)
             await self.write_back.write(file, file.size_bytes if is_append else offset, data, self._wall_ns())
 
@@ -133,9 +147,10 @@ class FileContents:
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """As `write`."""
         await self._check_size(node, size_bytes)
-        if not size_bytes:
-            await self._room_to_write_anew(node)
-        await self._journal.room(0)
+        async with self._holding_again(node):
+            if not size_bytes:
+                await self._room_to_write_anew(node)
+            await self._journal.room(0)
         file = self._begin(node)
         self.write_back.truncate(file, size_bytes, self._wall_ns())
         self._dirty.need.reserved.cut(file.ino, size_bytes)
@@ -151,10 +166,11 @@ class FileContents:
             file = self._dirty.get(node.ino) or node
             return reserved.more_for(node.ino, start, end, file.size_bytes, file.hole_bytes)
 
-        await self._journal.room(0)
-        if node.link_count:
-            await self.write_back.room_at_nodes(more)
-            reserved.reserve(node.ino, end, more())
+        async with self._holding_again(node):
+            await self._journal.room(0)
+            if node.link_count:
+                await self.write_back.room_at_nodes(more)
+                reserved.reserve(node.ino, end, more())
         file = self._dirty.get(node.ino) or node
         if end > file.size_bytes and not keep_size:
             self._extend(self._begin(node), end)
