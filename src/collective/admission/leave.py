@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from collective.admission.admitting_home import holds_root
 from collective.catalog import Catalog, HeldHere, holdings
 from collective.catalog.commit import outbox
-from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
@@ -48,9 +47,6 @@ class LeaveService:
         """Say what leaving means; with `really`, leave. Raises: Unreachable while gossip does not run; nothing
         happened then."""
         unconfirmed = await self.unconfirmed() - {self.catalog.own_domain}
-        for store in self.catalog.reader.datastores():
-            if not store.is_deleted:
-                unconfirmed |= followers_without_snapshot(self.catalog.writer, store)
         if request.really:
             await self._send_on_the_way()
         held = await asyncio.to_thread(holdings.held_here, self.catalog.writer, unconfirmed)

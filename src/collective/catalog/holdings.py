@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Iterable, Sequence, Set
 
+from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import HeldHere, MissingCopy
@@ -502,17 +503,19 @@ def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
 
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
     """What this home holds, also by a pin, by DataStore, as its readers count it; of a DataStore it cannot read all not
-    released. Without snapshots. Copies at the `ignored` members are no other copies. Not for event loops."""
-    rows = writer.database.rows(
-        "SELECT feed_id, count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.feed_id,"
-        f" v.size_bytes, NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
-        f" WHERE f.kind = 'store' AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
-        f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) LIMIT -1) GROUP BY feed_id",  # LIMIT: `alone` is read once
-        writer.own_domain,
-        json.dumps(sorted(ignored)),
-    )
+    released. Without snapshots. Copies at the `ignored` members are no other copies, nor those at a member that lacks
+    that DataStore's snapshot. Not for event loops."""
     held = []
-    for store_id, versions, size_bytes, alone, alone_bytes in rows:
-        store = writer.reader.store(store_id)
-        held.append(HeldHere(store.path, store.owner, versions, size_bytes, alone, alone_bytes))
+    for store in writer.reader.datastores():
+        ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(
+            "SELECT count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.size_bytes,"
+            f" NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
+            f" WHERE v.feed_id = ?3 AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
+            f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) LIMIT -1)",  # LIMIT: `alone` is read once
+            writer.own_domain,
+            json.dumps(sorted(ignored | followers_without_snapshot(writer, store))),
+            store.feed_id,
+        )
+        if versions:
+            held.append(HeldHere(store.path, store.owner, versions, size_bytes, alone, alone_bytes))
     return sorted(held, key=lambda each: (each.owner, each.path))
