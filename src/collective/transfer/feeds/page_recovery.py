@@ -7,6 +7,7 @@ members. If no member has the list of a version, this home states that version a
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, holdings
@@ -18,8 +19,9 @@ from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.time_slices import by_count
 
 PAGES_PER_CALL = 32
-VERSIONS_PER_SLICE = 256
-PAUSE_SECONDS = 30.0
+VERSIONS_PER_SLICE = 64  # some 10 ms
+PAUSE_SECONDS = 30.0  # between two rounds …
+RETRIES_PER_SECOND = 500  # … or longer, so that versions of an absent holder take a tenth of a core at most
 
 
 @dataclass
@@ -50,6 +52,9 @@ class PageRecovery:
                     lost.append(version)
                 elif not all(found):
                     missing += 1
+            if len(versions) == VERSIONS_PER_SLICE:
+                await asyncio.sleep(0)  # nothing above waits when the pages are here, or their holders absent
+        self._not_before = now + max(PAUSE_SECONDS, missing / RETRIES_PER_SECOND)
         if lost:  # its bytes may lie here, and it is not known which they are
             await self.catalog.change(holdings.lose, lost)
         if not missing:
