@@ -11,6 +11,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import HELD_ELSEWHERE, SNAPSHOT_VERSIONS, STATED_HERE, lose, snapshot_versions
 from collective.catalog.key_backups import recovery_notices
 from collective.catalog.models import DataStore
+from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import purged_key
 from collective.catalog.state.stores import note_change, note_joined
 
@@ -50,6 +51,21 @@ def awaited_adopter(writer: FeedWriter, store: DataStore, in_step: Container[str
             if is_named and successor in writer.reader.active_members() and writer.reader.could_adopt(successor, store):
                 return successor
     return None
+
+
+def needed_by_adopters(writer: FeedWriter, in_step: Container[str]) -> set[bytes]:
+    """The ids of removed members' DataStores of which an adopter may still have to fetch something."""
+    orphaned = (store for store in writer.reader.datastores() if store.is_orphaned)
+    return {store.feed_id for store in orphaned if adopter_lacks_files(writer, store, in_step)}
+
+
+def adopter_lacks_files(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> bool:
+    """Whether a member may still have to fetch something of a DataStore that it adopts."""
+    return awaited_adopter(writer, store, in_step) is not None or any(
+        copies.missing
+        for one in adoptions_of(writer, store)
+        for copies in copy_totals(writer.reader, "domain", domain=one.owner, store_id=one.feed_id).values()
+    )
 
 
 def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> Iterator[None]:

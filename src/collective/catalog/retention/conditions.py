@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any
 
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
@@ -39,12 +40,13 @@ def owners_lacking_entries(writer: FeedWriter) -> set[str]:
     return {owner for (owner,) in rows}
 
 
-def owners_of_missing_snapshots(writer: FeedWriter) -> set[str]:
-    """Other members, purged ones apart, of whose versions this home may hold some without knowing them."""
+def owners_of_missing_snapshots(writer: FeedWriter, adopted: Container[bytes]) -> set[str]:
+    """Other members of whose versions this home may hold some without knowing them. Of a purged one only the DataStores
+    count that are being `adopted`."""
     reader, own = writer.reader, writer.own_domain
-    lacking = (store for store in reader.datastores() if lacks_snapshot(reader, store.feed_id))
-    owners = {store.owner for store in lacking if reader.may_follow(own, store, writer.clock.wall())}
-    return {owner for owner in owners if owner != own and not reader.is_purged(owner)}
+    kept = (store for store in reader.datastores() if store.feed_id in adopted or not reader.is_purged(store.owner))
+    lacking = (store for store in kept if store.owner != own and lacks_snapshot(reader, store.feed_id))
+    return {store.owner for store in lacking if reader.may_follow(own, store, writer.clock.wall())}
 
 
 def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:

@@ -83,11 +83,17 @@ def newest_contents(writer: FeedWriter) -> object:
 
 
 def find_unneeded(
-    writer: FeedWriter, chunks: Chunks, bases: Set[bytes], found: Unneeded, in_step: Container[str]
+    writer: FeedWriter,
+    chunks: Chunks,
+    bases: Set[bytes],
+    found: Unneeded,
+    in_step: Container[str],
+    adopted: Container[bytes] = (),
 ) -> Iterator[None]:
     """Take all that is needed out of `chunks`, then fill `found`. Reads every version, some 10 ms at each step.
 
     `bases`: versions that contents in journals build on. `in_step`: members whose newest statements are here.
+    `adopted`: DataStores that an adopter may still need, purged or not.
     Raises: NotFound (a page of what this home holds of an own DataStore is missing), Corrupt (it is no list).
     """
     found.newest = newest_contents(writer)
@@ -109,7 +115,7 @@ def find_unneeded(
         if not listed:
             unused = [name for name in (*layout.pages, *layout.key_pages) if name in pages]
             found.done.append((store_id, version_id, unused))
-    found.lacking_lists = owners_lacking_entries(writer) | owners_of_missing_snapshots(writer)
+    found.lacking_lists = owners_lacking_entries(writer) | owners_of_missing_snapshots(writer, adopted)
     if search.lacking or found.lacking_lists:
         yield from search.hold_back(found)
 

@@ -10,7 +10,7 @@ from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import adoptions_of
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.models import path_text
-from collective.catalog.purge import awaited_adopter, copies_here, purge, queued_changes
+from collective.catalog.purge import adopter_lacks_files, awaited_adopter, copies_here, purge, queued_changes
 from collective.core.address import member_identity, named_member
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
@@ -65,7 +65,9 @@ class PurgeService:
                     state = "its adopter was removed too, and files stay only where a later DataStore keeps them"
                 yield f"{path}: {state}; this home gives up its copies of {copies}{lost}"
             if lacks_snapshot(writer.reader, store.feed_id):
-                yield f"{path}: it is incomplete here; this home also deletes copies it cannot list, perhaps the last"
+                waits = adopter_lacks_files(writer, store, in_step)
+                when = " once the adopter has all files" if waits else ", perhaps the last"
+                yield f"{path}: it is incomplete here; this home also deletes copies it cannot list{when}"
             if queued := queued_changes(writer, store):
                 yield (
                     f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"

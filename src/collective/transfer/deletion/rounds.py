@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import release_replaced
 from collective.catalog.hosted import counted_here, note_counted
-from collective.catalog.purge import release_purged
+from collective.catalog.purge import needed_by_adopters, release_purged
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
@@ -201,7 +201,8 @@ class Deletion:
             before, bases = chains(self.catalog.writer), self.bases() or set()
             chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
             found, unconfirmed = Unneeded(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
-            steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed)
+            adopted = needed_by_adopters(self.catalog.writer, self.in_step())
+            steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed, adopted)
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
                 await asyncio.sleep(self.rest_seconds)
             await self.catalog.change(note_counted, found.hosted_bytes, counted, found.held_back_bytes)
