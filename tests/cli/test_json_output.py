@@ -65,3 +65,10 @@ def test_lines_for_people_stay_out_of_the_document() -> None:
     command = json_option(click.Command("one", callback=lambda: (say("text"), say("note", err=True), print_result({}))))
     result = CliRunner().invoke(command, ["--json"])
     assert (result.stdout, result.stderr) == ("{}\n", "note\n")
+
+
+def test_health_alone_is_health_check(home: Path) -> None:
+    assert printed(home, "health")["exit_code"] == 3
+    for words in ("health -v", "health check -v", "health -v check"):
+        result = CliRunner().invoke(collective, ["--home", str(home), *words.split()])
+        assert (result.exit_code, "Processes" in result.stdout) == (3, True)

@@ -157,13 +157,24 @@ def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
     return f"{made}, {format_count(now, 'file')} with fewer than {store['replicas']} that can be read now"
 
 
-@click.group()
-def health() -> None:
-    """Check that everything is safe."""
+_verbose_option = click.option(
+    "-v", "--verbose", is_flag=True, help="Also show every process, member, DataStore and where chunks lie."
+)
+
+
+@click.group(invoke_without_command=True)
+@_verbose_option
+@json_option
+@click.pass_context
+def health(context: click.Context, verbose: bool) -> None:
+    """Check that everything is safe: the same as `health check`."""
+    context.default_map = {"check": {"verbose": verbose}}
+    if context.invoked_subcommand is None:
+        context.invoke(check, verbose=verbose)
 
 
 @health.command()
-@click.option("-v", "--verbose", is_flag=True, help="Also show every process, member, DataStore and where chunks lie.")
+@_verbose_option
 @json_option
 def check(verbose: bool) -> None:
     """Check that all files can be read and have all their copies; show each problem and its remedy.
