@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -20,10 +21,12 @@ from support.catalogs import (
     tree_of,
 )
 
+from collective.admission import LeaveService
 from collective.catalog import Catalog, adopted_datastores, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from, release_replaced
 from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
+from collective.catalog.feeds.missing_snapshots import note_offered
 from collective.catalog.models import DataStore
 from collective.catalog.purge import copies_here, purge, release_purged
 from collective.catalog.queries.committed_tree import check_readable
@@ -31,13 +34,16 @@ from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
-from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.chunks.index import ChunkIndex
+from collective.core.errors import Conflict, Misconfigured, NotFound, Refused, Unreachable
 from collective.health.history import HealthHistory
 from collective.health.space import removed_member_notes
 from collective.health.store_safety import assess
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.purge import PurgeService
-from collective.transfer.feeds.page_recovery import PageRecovery
+from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.feeds.page_recovery import VERSIONS_PER_SLICE, PageRecovery
+from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
@@ -518,3 +524,54 @@ def test_nobody_is_told_to_ask_a_removed_owner_for_a_grant(world: World) -> None
     with pytest.raises(Refused) as refused:
         check_readable(world.dave.reader.store(world.old.feed_id), world.dave.own_domain)
     assert "datastore adopt" in refused.value.hint
+
+
+async def test_a_home_that_lacks_a_snapshot_still_counts_in_other_datastores(world: World) -> None:
+    bob = world.bob
+    own = datastores.create_datastore(bob.writer, b"/photos", 0, 2, {}).feed_id
+    photos = put_versions(bob, own, 1, [BOB, CAROL])
+    holdings.hold(bob.writer, world.old.feed_id, world.films)
+    world.federation.sync()
+    holdings.hold(world.carol.writer, own, photos)
+    world.remove_alice()
+    bob.database.execute("UPDATE feeds SET dropped_seq = 2 WHERE feed_id = ?", world.old.feed_id)
+    bob.writer.member_responses.present_heads = lambda: {CAROL: {}}
+    service = LeaveService(bob, Mock(), Mock(), Mock(), Mock(), int, AsyncMock(return_value=set()))
+    of_photos, of_media, *_ = (await service.leave(Mock(), control_pb2.LeaveRequest())).means
+    assert "is in another home too" in of_photos
+    assert "3 of them are in no other home" in of_media
+
+
+async def test_a_purge_keeps_unknown_chunks_until_an_adopter_has_the_files(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """dave lacks the snapshot, so any chunk on his node may be the last copy of a part of them."""
+
+    async def held_back_bytes() -> int:
+        world.federation.sync()
+        chunks = ChunkIndex()
+        chunks.add(bytes(32), 5000)
+        monkeypatch.setattr("collective.transfer.deletion.rounds.list_chunks", AsyncMock(return_value=chunks))
+        deletion = Deletion(world.dave, AsyncMock(all=list), ChunkGuard(), set, in_step=lambda: {BOB}, rest_seconds=0)
+        await deletion.sweep()
+        return deletion.held_back_bytes
+
+    note_offered(world.dave.database, world.old.feed_id, feed_pb2.Position(epoch_number=1, seq=100))
+    begin_adoption(world, 1)
+    assert await held_back_bytes() == 5000
+    list(purge(world.dave.writer, ALICE, {BOB}))
+    assert await held_back_bytes() == 5000
+    new = world.adopt(world.bob)
+    assert await held_back_bytes() == 5000
+    holdings.hold(world.bob.writer, new.feed_id, world.films)
+    assert await held_back_bytes() == 0
+
+
+async def test_the_search_for_an_absent_holders_pages_lets_other_tasks_run(world: World) -> None:
+    put_versions(world.alice, world.old.feed_id, VERSIONS_PER_SLICE, [ALICE, CAROL])
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    asyncio.get_running_loop().call_soon(other := Mock())
+    await PageRecovery(world.bob, Mock(fetch_pages=AsyncMock(side_effect=Unreachable("away")))).tick(0)
+    assert other.called

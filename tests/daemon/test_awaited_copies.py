@@ -32,3 +32,12 @@ async def test_a_caller_that_waits_for_a_second_copy_wakes_the_sender(tmp_path: 
             await end_all([waiting])
             await parts.close()
     assert not parts.storage.copies.awaited.is_set()
+
+
+async def test_uploads_ask_the_sender_which_hosts_are_full(tmp_path: Path) -> None:
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    with home.locked():
+        parts = CoordinatorServices(open_context(home, clock, SILENT))
+        await parts.close()
+    assert parts.writing.uploads.full_for == parts.storage.copies.full_for

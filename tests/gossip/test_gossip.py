@@ -474,3 +474,24 @@ def test_a_member_that_names_feeds_without_end_takes_no_memory() -> None:
         for _, raw in liar.engine._batch.take(liar.engine._signed):
             other.receive(liar.name, raw)
     assert 0 < len(other.engine.membership.peers[liar.name].known) <= MOST_KNOWN + 1024
+
+
+@pytest.mark.parametrize("heads_per_digest", [2, 1024])
+def test_only_feeds_that_a_member_lost_are_forgotten(monkeypatch: pytest.MonkeyPatch, heads_per_digest: int) -> None:
+    """Not those that it names in another digest, nor one in which it is behind. It cannot fetch them again."""
+    monkeypatch.setattr("collective.gossip.anti_entropy.MAX_DIGEST_HEADS", heads_per_digest)
+    world, feeds = acquainted(memory_world(3, 2)), [b"%032d" % number for number in range(8)]
+    other, restored = world.members.values()
+    for feed in feeds * 2:
+        write(world, 0, feed)
+    world.run(60)
+    peer = other.engine.membership.peers[restored.name]
+    assert peer.known == dict.fromkeys(feeds, (1, 2))
+    restored.crash()
+    for number in (0, 3, 7):
+        del restored.feeds.feeds[feeds[number]]
+    restored.feeds.feeds[feeds[1]].pop()
+    monkeypatch.setattr(restored.feeds, "receive", lambda feed, entries: 0)
+    restored.start()
+    world.run(60)
+    assert peer.known == {feed: head.place for feed, head in restored.feeds.heads().items()}
