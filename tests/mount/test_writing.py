@@ -1980,7 +1980,7 @@ async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(ho
     mine, log = await first.files.create(top(first), b"log", file(), os.O_WRONLY | os.O_APPEND)
     other = await second.files.open(log.ino, os.O_WRONLY | os.O_APPEND)
     tail = b"three" if change == "append" else bytes(5)
-    with patch.object(first.writing.journal, "room", room):
+    with patch.multiple(first.writing.journal, room=room, fits=lambda size_bytes: has_room.is_set()):
         if change == "truncate":
             changing = first.files.set_attributes(log.ino, AttributeChange(size_bytes=11))
         elif change == "preallocate":

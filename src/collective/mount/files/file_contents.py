@@ -111,8 +111,8 @@ class FileContents:
             file = self._begin(node)
             self._extend(file, file.size_bytes + len(data) if is_append else end)
         else:
-            if self._dirty.get(node.ino) is None:  # once begun, it would hold up a recall and keep its old base
-                async with self._holding_again(node):
+            if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):
+                async with self._holding_again(node):  # once begun, it would hold up a recall and keep its old base
                     await self._journal.room(len(data))
             file = self._begin(node)
             await self.write_back.write(file, file.size_bytes if is_append else offset, data, self._wall_ns())

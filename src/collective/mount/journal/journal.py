@@ -233,10 +233,14 @@ class Journal:
         """Whether a sync would free space on the disk."""
         return bool(self._sync.settled)
 
+    def fits(self, size_bytes: int) -> bool:
+        """Whether `room` returns at once."""
+        return (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_room(size_bytes)
+
     async def room(self, size_bytes: int) -> None:
         """Wait until `size_bytes` more of data fit into the bound and MOST_RECORDS; 0: until a change of names does,
         which may exceed both. Raises: Full after the deadline."""
-        if (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_room(size_bytes):
+        if self.fits(size_bytes):
             return
         hint = "`collective status` says what holds its changes up, or which disk is full"
         self._observer.warning("journal.full", size_bytes=self.size_bytes, records=len(self._live), hint=hint)
