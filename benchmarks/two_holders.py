@@ -2,8 +2,8 @@
 
     python benchmarks/two_holders.py [--delay MS] [--seconds 15] [--lines 10,50,0 …]
 
-alice owns the film, carol has the second copy, and bob reads it with `cat` in a new mount and with `get`. Each case names
-the Mbit/s from alice, from carol, and of bob's own line (0: no limit). Needs root and nftables.
+alice owns the film, carol has the second copy, and bob reads it with `cat` in a new mount and with `get`. Each case
+names the Mbit/s from alice, from carol, and of bob's own line (0: no limit). Needs root and nftables.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 from support.clocks import ManualClock
 
@@ -22,7 +23,7 @@ def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None
         return ["bob.media.collective"]
 
     reader, clock = SimpleNamespace(holders=holders, partial_holders=lambda *version: []), ManualClock()
-    reference, anything = SimpleNamespace(store_id=b"store", version_id=b"version"), cast(Any, None)
+    reference, anything = SimpleNamespace(store_id=b"store", version_id=b"version"), Mock()
     one = VersionHolders(cast(Any, reference), Fetcher(cast(Any, reader), anything, anything, "alice", clock, anything))
     best = one.best()
     assert best is not None

@@ -135,6 +135,11 @@ class DataConnection(asyncio.BufferedProtocol):
         return self._silence.is_silent
 
     @property
+    def received_bytes(self) -> int:
+        """Of all bodies so far."""
+        return self._reader.body_bytes
+
+    @property
     def is_receiving(self) -> bool:
         """Whether a frame is arriving."""
         return self._reason is None and self._reader.in_frame

@@ -2,7 +2,8 @@
 
 Holders are asked in order: this home's own, then by how they behaved. A holder that fails or sends bytes that do not
 verify is replaced by the next at once. One that is silent for several times its usual answer stays asked, but the next
-is asked too, and the first good answer counts. Only when all have failed the reader gets an error, with each reason.
+is asked too, and the first good answer counts. A distant one whose bytes are arriving is not silent, only slow: see
+`holder_speeds`. Only when all have failed the reader gets an error, with each reason.
 Nothing unverified is ever written to the reader's memory.
 """
 
@@ -38,7 +39,8 @@ from collective.core.tasks import Tasks, end_all, finish_in_thread
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
-from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, VersionFacts
+from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENTS, Holder, VersionFacts
+from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.short_reads import ShortReads
@@ -57,6 +59,7 @@ MOST_ASKING = 256  # requests for tickets: a holder that is slower than the firs
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
+FLOWING_SECONDS, FLOWING_BYTES = 0.7, 4096  # a distant holder that sends less in that time is silent
 ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # more than anybody asks for at a time
@@ -70,6 +73,9 @@ class _Answer(NamedTuple):
     domain: str
     hashes: bytes
     encrypted: memoryview
+
+
+_Reading = asyncio.Task[tuple[_Answer, mmap.mmap]]
 
 
 @dataclass
@@ -94,6 +100,7 @@ class Fetcher:
 
     def __post_init__(self) -> None:
         self.absences = Absences(self.clock)
+        self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes)
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
         self._asking: deque[asyncio.Task[None]] = deque()
@@ -204,6 +211,7 @@ class Fetcher:
     async def close(self) -> None:
         await self._checks.ended(CHECK_SECONDS)
         await self._checks.cancel()
+        await self.speeds.tasks.cancel()
         await end_all([*self._asking])
         self.short_reads.close()
         if self.own_disk is not None:
@@ -461,9 +469,10 @@ class VersionSource:
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
         """Ask one holder after the other, and the next one early while those that were asked are silent."""
         waiting, read = self._holders.all(), partial(self._read, chunk, first, len(out))
-        running: dict[asyncio.Task[tuple[_Answer, mmap.mmap]], Holder] = {}
+        running: dict[_Reading, Holder] = {}
         failures: dict[str, CollectiveError] = {}  # by member
         are_silent = False  # those that are running
+        hedged: set[str] = set()  # members that were
 
         def failed(holder: Holder, error: CollectiveError) -> None:
             failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
@@ -480,22 +489,46 @@ class VersionSource:
                 if not running or are_silent:
                     holder = waiting.pop(0)
                     running[asyncio.create_task(read(holder))] = holder
-                patience = max(holder.patience_seconds for holder in running.values()) if waiting else None
-                done, _ = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+                if waiting:
+                    done = await self._wait_or_hedge(running, waiting[0], chunk)
+                else:
+                    done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 if are_silent := not done:
+                    hedged.update(holder.domain for holder in running.values())
                     for holder in running.values():
                         self._fetcher.back_off(holder, "it is silent")
                 for task in done:
                     holder = running.pop(task)
                     try:
-                        return await self._accept(*task.result(), chunk, first, out)
+                        await self._accept(*task.result(), chunk, first, out)
                     except CollectiveError as error:
                         failed(holder, error)
+                        continue
+                    if holder.domain in hedged and running:  # the other one may be far slower
+                        self._fetcher.backed_off.pop(holder.domain, None)
+                    return None
         finally:
             for task in running:
                 task.cancel()
         self._check_right()
         raise self._read_error(failures)
+
+    async def _wait_or_hedge(self, running: dict[_Reading, Holder], other: Holder, chunk: KnownChunk) -> set[_Reading]:
+        """The reads that have ended; none when it is time to ask the `other` too. On a full line that would bring all
+        bytes twice. So a distant holder is waited for while it sends, answers in order, and is not known as slower."""
+        fetcher, began = self._fetcher, self._fetcher.clock.monotonic()
+        *_, last = running.values()
+        seconds = max(holder.patience_seconds for holder in running.values())
+        rate = fetcher.rate_of(last.domain)
+        while True:
+            before = last.received_bytes if rate else 0
+            done, _ = await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            if done or rate is None or last.received_bytes < before + FLOWING_BYTES:
+                return done
+            fetcher.speeds.waited(last.domain, began, self._holders.others_with_all, chunk)
+            if rate.has_answered_since(began + HEDGE_MOST_SECONDS) or self._holders.all()[:1] == [other]:
+                return done
+            seconds = FLOWING_SECONDS
 
     def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
         """What a reader gets when all holders have failed."""
@@ -540,7 +573,9 @@ class VersionSource:
             if await holder.read(*place, memory[:size_bytes], hashes=with_hashes) != (list_bytes, size_bytes):
                 raise Corrupt("the answer has another length than was asked for")
             if rate is not None and question is not None:
-                rate.answered(question, size_bytes, fetcher.clock.monotonic())
+                rate.answered(question, size_bytes, now := fetcher.clock.monotonic())
+                if rate.is_queued(now - question.asked_at):
+                    fetcher.speeds.waited(holder.domain, question.asked_at, self._holders.others_with_all, chunk)
             return bytes(memory[:list_bytes]), memory[list_bytes:size_bytes]
 
         try:

@@ -50,7 +50,7 @@ class VersionFacts(Protocol):
     def may_read_here(self, store_id: bytes, now: float) -> bool: ...
 
 
-@dataclass
+@dataclass(eq=False)
 class Holder:
     """Reads encrypted segments of one version from one member. All calls raise CollectiveError kinds."""
 
@@ -82,6 +82,11 @@ class Holder:
         """Of the node that gave the last bytes, or that has the version by its ticket; else ""."""
         is_known = self._route_of or self._holding or sum(not route.stands_in for route in self._routes) == 1
         return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
+
+    @property
+    def received_bytes(self) -> int:
+        """What this process got from the node that gave the last bytes, of all versions."""
+        return 0 if self._route is None else self.connections.received_bytes(self._route.node.address)
 
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
         """A connection over which this chunk can be asked for at once; the coordinator's only while the node that

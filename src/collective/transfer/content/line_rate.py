@@ -15,6 +15,7 @@ from collective.core.sizes import KIB, MIB
 
 QUEUED_SECONDS = 0.15  # what is beyond: the line is busy while the next question is on its way
 FIRST_BYTES, LEAST_BYTES = MIB, 256 * KIB
+LONGEST_ROUND_TRIP_SECONDS = 0.5
 PAUSE_SECONDS = 60.0  # after it the round trip is measured anew: another path or network may have a longer one
 KEPT = 0.95  # of the limit, with each answer that speaks for less: a connection is slow at first
 
@@ -44,6 +45,14 @@ class LineRate:
             self._answered_asked_at = now
         self._newest = Question(now, self._arrived_bytes, now - self._answered_asked_at)
         return self._newest
+
+    def is_queued(self, seconds: float) -> bool:
+        """Whether an answer that takes so long waits for the line."""
+        return seconds > min(self._quickest_seconds + QUEUED_SECONDS / 2, LONGEST_ROUND_TRIP_SECONDS)
+
+    def has_answered_since(self, asked_at: float) -> bool:
+        """Whether a later question was answered."""
+        return self._answered_asked_at > asked_at
 
     def answered(self, question: Question, size_bytes: int, now: float) -> None:
         """After a lost packet many answers come at once, so bytes count as no faster than they were asked for."""

@@ -9,6 +9,7 @@ from collective.catalog import VersionReference
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.transfer.content.holder import Holder, VersionFacts
+from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
@@ -25,10 +26,11 @@ class FetcherParts(Protocol):
     own_domain: str
     clock: Clock
     backed_off: dict[str, float]
+    speeds: HolderSpeeds
 
 
 class VersionHolders:
-    """Whole copies come first; among them those that have not failed lately, and this home before others."""
+    """Whole copies come first; among them those that have not failed lately: this home, then the fastest."""
 
     def __init__(self, reference: VersionReference, fetcher: FetcherParts) -> None:
         self._version = reference.store_id, reference.version_id
@@ -41,7 +43,7 @@ class VersionHolders:
     def all(self) -> list[Holder]:
         """The best first. Looked up each time, since copies come and go."""
         now = self._fetcher.clock.monotonic()
-        whole = self._fetcher.reader.holders(*self._version)
+        whole = self._fetcher.speeds.fastest_first(self._fetcher.reader.holders(*self._version))
         ordered = sorted(
             map(self.of, (*whole, *self._fetcher.reader.partial_holders(*self._version))),
             key=lambda holder: (
@@ -52,6 +54,11 @@ class VersionHolders:
         )
         self._ordered_at, self._best = now, ordered[0].domain if ordered else ""
         return ordered
+
+    def others_with_all(self) -> list[Holder]:
+        """Other homes with a whole copy."""
+        whole = self._fetcher.reader.holders(*self._version)
+        return [self.of(domain) for domain in whole if domain != self._fetcher.own_domain]
 
     def best(self) -> Holder | None:
         """For short reads and what is fetched ahead: the best one, looked up now and then. While the database cannot be

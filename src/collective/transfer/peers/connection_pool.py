@@ -148,6 +148,14 @@ class ConnectionPool:
         pooled = self._current.get((address, 0))
         return pooled.connection if pooled is not None and pooled.carries else None
 
+    def received_bytes(self, peer: str) -> int:
+        """Over the present connections to a component, or to all components of a member."""
+        return sum(
+            pooled.connection.received_bytes
+            for (address, _), pooled in (*self._current.items(), *self._spares.items())
+            if peer in (address, address.partition("@")[2])
+        )
+
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
     ) -> DataConnection | None:

@@ -1,0 +1,109 @@
+"""Two distant holders: the faster one is found, and no byte is fetched twice because a line is slow."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+from support.nodes import World, copy
+
+from collective.core.errors import Unreachable
+from collective.core.layout import SEGMENT_BYTES
+from collective.transfer.content import download
+from collective.transfer.content.holder import Holder
+from collective.transfer.content.holder_speeds import PROBE_AGAIN_SECONDS, HolderSpeeds
+
+MBIT = 125_000
+
+
+class Lines:
+    """Homes that send at so many Mbit/s, in virtual time; 0: it is off."""
+
+    def __init__(self, **mbit: float) -> None:
+        self.mbit, self.now, self.sent = mbit, 0.0, Counter()
+        self.speeds = HolderSpeeds(lambda: self.now, self.sent.__getitem__)
+        self.holders = [self._holder(name) for name in mbit]
+
+    def _holder(self, name: str) -> Mock:
+        async def read(*place, hashes):
+            if not self.mbit[name]:
+                raise Unreachable("it is off")
+            self.now += len(place[-1]) / (self.mbit[name] * MBIT)
+            self.sent[name] += len(place[-1])
+            return 0, len(place[-1])
+
+        return Mock(domain=name, read=read)
+
+    async def read(self, seconds: float, pause_seconds: float = 0.0) -> str:
+        """Returns the holder that is asked in the end."""
+        chunk = Mock(size_bytes=8 << 20)
+        for _ in range(int(seconds * 2)):
+            name, since = self.speeds.fastest_first([*self.mbit])[0], self.now + pause_seconds
+            self.now = since + 0.5
+            self.sent[name] += self.mbit[name] * MBIT / 2
+            self.speeds.waited(name, since, lambda: self.holders, chunk)
+            await self.speeds.tasks.ended()
+        return name
+
+
+@pytest.mark.parametrize("other_mbit", [0, 1, 10, 11])
+async def test_a_holder_that_is_not_clearly_faster_sends_little(other_mbit: float) -> None:
+    lines = Lines(alice=10, carol=other_mbit)
+    assert await lines.read(60) == "alice"
+    assert lines.sent["carol"] <= min(1.5 * 10, 3 * other_mbit) * MBIT
+
+
+async def test_readers_follow_the_fastest_as_lines_change() -> None:
+    lines = Lines(alice=10, carol=2, dave=50)
+    assert await lines.read(5) == "dave"
+    assert lines.speeds.fastest_first(["erin", "dave"]) == ["erin", "dave"]
+    lines.mbit["dave"] = 5
+    assert await lines.read(5) == "alice"
+    lines.mbit["carol"] = 100
+    assert await lines.read(PROBE_AGAIN_SECONDS) == "carol"
+
+
+async def test_a_line_that_keeps_up_causes_no_probe() -> None:
+    lines = Lines(alice=10, carol=100)
+    assert await lines.read(60, pause_seconds=1) == "alice"
+    assert not lines.sent["carol"]
+
+
+@pytest.mark.parametrize("alice_is", ["sending", "silent", "answering later reads", "slower"])
+async def test_when_a_late_distant_holder_is_overtaken(
+    world: World, monkeypatch: pytest.MonkeyPatch, alice_is: str
+) -> None:
+    alice, bob = await world.node("alice"), await world.node("bob")
+    await world.put(alice, content := os.urandom(SEGMENT_BYTES))
+    await copy(world, alice, bob)
+    fetcher, looks, answers, real_read = world.fetcher(), count(), asyncio.Event(), Holder.read
+
+    def received_bytes(holder: Holder) -> int:
+        if (look := next(looks)) == 10:
+            answers.set()
+        if alice_is == "answering later reads":
+            rate, later = fetcher.rates[alice.domain], fetcher.clock.monotonic() + 10
+            rate.answered(rate.asked(later), 1, later)
+        if alice_is == "slower":
+            fetcher.speeds._speeds = {alice.domain: 1, bob.domain: 2}
+        return 0 if alice_is == "silent" else look * download.FLOWING_BYTES
+
+    async def read(holder: Holder, *place, **options):
+        if holder.domain == alice.domain:
+            await answers.wait()
+        return await real_read(holder, *place, **options)
+
+    world.is_far = lambda domain: True
+    monkeypatch.setattr(download, "FLOWING_SECONDS", 0.001)
+    for name, value in {"read": read, "patience_seconds": 0.001, "received_bytes": property(received_bytes)}.items():
+        monkeypatch.setattr(Holder, name, value)
+    assert await world.read_all(fetcher) == content
+    server = alice if alice_is == "sending" else bob
+    assert fetcher.served == {server.domain: len(content)}
+    for peer in (server.domain, server.location.address):
+        assert fetcher.connections.received_bytes(peer) > len(content)
+    await fetcher.close()
