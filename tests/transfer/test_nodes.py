@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -250,7 +249,6 @@ async def test_a_chunk_goes_to_the_first_node_with_room(two_nodes: dict[str, Mem
         await client.send(b"c", memoryview(bytes(50)))
     second.silent = True
     client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", locations[::-1]), dial_to(two_nodes))
-    client._nodes[0]._silent_until = math.inf
     assert await client.send(b"d", memoryview(bytes(20)))
     assert list(first.chunks) == [b"a", b"d"]
     await client.aclose()

@@ -43,7 +43,7 @@ class PortionUpload:
         if put.expected_version_id:
             plan = await asyncio.to_thread(_as_before, plan, self.reader, file, self.owner)
         with _reading(file.source):
-            uploaded = await upload_file(file.source, plan, self.client, advance)
+            uploaded = await upload_file(file.source, plan, self.client.for_content(), advance)
         self._describe(put, uploaded)
         return uploaded.sent_bytes
 

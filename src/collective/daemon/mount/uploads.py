@@ -63,7 +63,8 @@ class Uploader:
             if content.previous is not None:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
                 previous = Previous(source.layout, source.chunks)
-            uploaded = await upload_content(content, plan.plan, plan.client, changed=content.changed, previous=previous)
+            client = plan.client.for_content()
+            uploaded = await upload_content(content, plan.plan, client, changed=content.changed, previous=previous)
         except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan
             if self._plans.get(content.store_id) is plan:
                 del self._plans[content.store_id]

@@ -1,12 +1,14 @@
 """Uploads to one's own nodes with an upload ticket: asks which chunks they have, and sends the others.
 
-A broken connection is dialled again, with growing pauses, for a while; the ticket is shown anew on each.
+Of several nodes, one that fails or is late is skipped for a while. Only when the others cannot do the work is it
+dialled again and again, with growing pauses, as a single node is. The ticket is shown anew on each connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +31,9 @@ from collective.wire import control_pb2, lane_pb2
 WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second; keep-alives extend it
 DIAL_TRIES = 8
 SILENT_SECONDS = 30.0  # a node that was not reached in all tries has one at a time for so long
+SKIP_SECONDS = 30.0  # after a node failed or was late
+INDEX_SECONDS = 2.0  # for one of several nodes to answer from memory …
+DISK_SECONDS = 30.0  # … and from its disk: twice what that takes to spin up
 IDS_PER_QUESTION = 512
 WRITES_AT_ONCE = 2  # of one caller: one is on the line while the disk syncs the other
 _Answer = TypeVar("_Answer")
@@ -67,28 +72,54 @@ class NodeClient:
     def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True) -> None:
         """Not `is_own`: the nodes are another member's."""
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
+        self.write_order = self._nodes
         self._small = Batcher[tuple[bytes, memoryview], set[bytes]](lambda chunks: self.send_many(dict(chunks)))
 
+    def for_content(self) -> NodeClient:
+        """A client for one content, which writes to the node that has most of it: a content that is spread is lost with
+        any of its disks. It uses this client's connections, and is not closed itself."""
+        client = copy.copy(self)
+        client.write_order = self._nodes.copy()
+        return client
+
     async def present(self, chunks: Sequence[Chunk], *, check: bool = False) -> set[bytes]:
-        """Which chunks are there; with `check` the nodes check them first. What only a silent node has counts as
-        missing, unless all are silent. Raises: Unreachable and others."""
-        found: set[bytes] = set()
+        """Which chunks are there. What only a silent node has counts as missing, unless all are silent.
+
+        With `check` the nodes check them first, and skipped nodes are not waited for: the caller has the bytes at hand.
+        Raises: Unreachable and others.
+        """
+        held: dict[_Node, set[bytes]] = {}
+
+        async def ask(node: _Node) -> None:
+            with contextlib.suppress(Unreachable):
+                held[node] = await node.present_promptly(chunks, check=check)
+
+        await run_all(map(ask, self._prompt_nodes()))
         failure: CollectiveError | None = None
-        answered = not chunks
-        for node in self._nodes:
+        for node in [node for node in self.write_order if node not in held]:
+            if held and (check or set().union(*held.values()) >= dict(chunks).keys()):
+                break
             try:
-                found |= await node.present([chunk for chunk in chunks if chunk[0] not in found], check=check)
-                answered = True
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(node.skipped_until if held else None):
+                        held[node] = await node.present(chunks, check=check)
             except Unreachable as error:
                 failure = failure or error.bare()
-        if not answered:
+        if chunks and not held:
             raise failure or _no_node()
-        return found
+        if self.write_order is not self._nodes:
+            self.write_order.sort(key=lambda node: (node not in held, -len(held.get(node, ()))))
+        return set().union(*held.values())
+
+    def _prompt_nodes(self) -> list[_Node]:
+        """Those that get one short try, since another can take their place."""
+        now = asyncio.get_running_loop().time()
+        return [node for node in self.write_order if now >= node.skipped_until] if len(self.write_order) > 1 else []
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Small chunks of
         concurrent callers go together. Raises: Full (no node has room), Unreachable and others."""
-        if len(encrypted) <= SMALL_BYTES:
+        if len(encrypted) <= SMALL_BYTES and self.write_order[:1] == self._nodes[:1]:
             return id_ in await self._small.submit((id_, encrypted))
         return bool(await self.send_many({id_: encrypted}))
 
@@ -110,13 +141,21 @@ class NodeClient:
         was sent."""
         left, sent = dict(chunks), set[bytes]()
         reasons: list[CollectiveError] = [_no_node()]
-        for node in self._nodes:
+        prompt = self._prompt_nodes()
+        turns = [(node, True) for node in prompt] + [(node, False) for node in self.write_order if node not in prompt]
+        while turns:
+            node, is_prompt = turns.pop(0)
             try:
-                return sent | (left.keys() - await node.write(left))
+                return sent | (left.keys() - await node.write(left, is_prompt=is_prompt))
             except (Full, Unreachable) as error:
                 if isinstance(error, Full) or not isinstance(reasons[0], Full):
                     reasons = [error.bare()]
                 is_full = isinstance(error, Full)
+            for order in (self.write_order, self._nodes):  # else each further chunk would be sent there first
+                order.remove(node)
+                order.append(node)
+            if is_prompt and not is_full:
+                turns.append((node, False))
             if is_full and len(left) > 1:
                 with contextlib.suppress(Unreachable):
                     kept = await node.present(sizes_of(left))
@@ -125,8 +164,7 @@ class NodeClient:
 
     async def aclose(self) -> None:
         await self._small.close()
-        for node in self._nodes:
-            await node.close()
+        await run_all(node.close() for node in self._nodes)
 
 
 def _no_node() -> Unreachable:
@@ -145,6 +183,8 @@ class _Node:
         self._handle = 0
         self._gate = asyncio.Lock()
         self._silent_until = 0.0
+        self._writes = 0  # under way
+        self.skipped_until = 0.0
 
     async def present(self, chunks: Sequence[Chunk], *, check: bool = False) -> set[bytes]:
         """As `ask_present`."""
@@ -155,18 +195,48 @@ class _Node:
             )
         return found
 
-    async def write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
+    async def present_promptly(self, chunks: Sequence[Chunk], *, check: bool) -> set[bytes]:
+        """As `present`, in one try. The index is asked first, which tells a stalled node from a sleeping disk."""
+        found: set[bytes] = set()
+        for part in by_count(chunks, IDS_PER_QUESTION):
+            seconds = DISK_SECONDS if self._writes else INDEX_SECONDS  # on a slow line it waits behind them
+            there = await self._call_once(partial(ask_present, chunks=part, timeout_seconds=seconds))
+            if there and check:
+                there = await self._call_once(
+                    partial(ask_present, chunks=part, timeout_seconds=DISK_SECONDS, check=True)
+                )
+            found |= there
+        return found
+
+    async def write(self, chunks: Mapping[bytes, memoryview], *, is_prompt: bool) -> set[bytes]:
         """Have the node keep what goes together, encrypted bytes by id; which it had. Raises: Full (it may have kept
         some), Unreachable and others."""
-        return await self._call(partial(self._write, chunks))
+        self._writes += 1
+        try:
+            if is_prompt:
+                return await self._call_once(partial(self._write, chunks, DISK_SECONDS))
+            return await self._call(partial(self._write, chunks, WRITE_TIMEOUT_SECONDS))
+        finally:
+            self._writes -= 1
 
-    async def _write(self, chunks: Mapping[bytes, memoryview], connection: DataConnection, handle: int) -> set[bytes]:
+    async def _write(
+        self, chunks: Mapping[bytes, memoryview], timeout_seconds: float, connection: DataConnection, handle: int
+    ) -> set[bytes]:
         if len(chunks) == 1:
             ((id_, encrypted),) = chunks.items()
-            was_there = await self._shared.write(connection, handle, id_, encrypted, WRITE_TIMEOUT_SECONDS)
+            was_there = await self._shared.write(connection, handle, id_, encrypted, timeout_seconds)
             if was_there is not None:
                 return {id_} if was_there else set()
-        return await write_bundle(connection, handle, chunks, WRITE_TIMEOUT_SECONDS)
+        return await write_bundle(connection, handle, chunks, timeout_seconds)
+
+    async def _call_once(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
+        """Raises: Unreachable, after which the node is skipped."""
+        with contextlib.suppress(Unreachable, TimeoutError):
+            async with asyncio.timeout(INDEX_SECONDS):
+                opened = await self._open()
+            return await ask(*opened)
+        self.skipped_until = asyncio.get_running_loop().time() + SKIP_SECONDS
+        raise Unreachable(f"{self._node.address} does not answer")
 
     async def _call(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
         """A call with the handle of this connection. A node that stays away is asked once in a while only."""
@@ -182,7 +252,7 @@ class _Node:
                     raise
                 await asyncio.sleep(pause.next())
             else:
-                self._silent_until = 0.0
+                self._silent_until = self.skipped_until = 0.0
                 return answer
         raise AssertionError("the loop ends by return or raise")
 
