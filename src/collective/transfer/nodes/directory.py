@@ -25,7 +25,7 @@ from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, TAG_BYTES, segment_count
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
-from collective.core.tasks import is_set_within
+from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, READ, WRITE, DataMethod
 from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, parse_host_port
@@ -40,6 +40,8 @@ CHUNKS_PER_CALL = 8192
 DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
 UNWRITABLE_SECONDS = 60.0  # without a node that can be written to; longer than a restart
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
+LATE_SECONDS = 2.0  # an upload waits so long for one node's status while another node can be written to
+PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
 
 
 @dataclass
@@ -59,6 +61,7 @@ class NodeRecord:
     is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     instance_id: bytes | None = None  # in its last status
+    probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -72,6 +75,11 @@ class NodeRecord:
     def withholds_chunks(self) -> bool:
         """Whether it does not answer, and may have some."""
         return self.status is None and not self.is_empty
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether it gave no status, and has not been connected since: a call would probably wait for its timeout."""
+        return self.is_reported_silent and self.connection is None
 
     @property
     def is_bucket(self) -> bool:
@@ -141,6 +149,7 @@ class NodeDirectory:
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
         self._unwritable_since = math.inf
+        self._last_holder: NodeRecord | None = None  # of the chunks that were looked for
         self._refused_bytes = 0  # what did not fit last
         self._refreshing: asyncio.Task[None] | None = None
         self.policy_epoch = 0  # of the tickets that nodes still take
@@ -197,6 +206,8 @@ class NodeDirectory:
         """Stop using a node, whether it answers or not."""
         self.withdrawn.add(address)
         node = self._nodes.pop(address, None)
+        if node is not None and node.probe is not None:
+            node.probe.cancel()
         if node is not None and node.connection is not None:
             await node.connection.close()
 
@@ -268,8 +279,11 @@ class NodeDirectory:
             raise Unreachable(
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
-        if any(node.status is None for node in self._nodes.values()) or self.status_age_seconds > STATUS_SECONDS:
-            await asyncio.shield(self.refresh_soon())  # shared by all callers
+        is_writable = any(node.room for node in self.all())
+        is_unknown = any(node.status is None and not (is_writable and node.is_reported_silent) for node in self.all())
+        if is_unknown or self.status_age_seconds > STATUS_SECONDS:
+            # shared by all callers
+            await asyncio.wait([self.refresh_soon()], timeout=LATE_SECONDS if is_writable and not is_unknown else None)
             if all(node.status is None for node in self._nodes.values()):  # a disk spins up for longer than one call
                 await asyncio.shield(self.refresh_soon())
         usable = [name for name in self._nodes if name not in self.draining] or self._nodes
@@ -301,10 +315,12 @@ class NodeDirectory:
         """
         found: dict[bytes, NodeRecord] = {}
         silent: list[tuple[NodeRecord, Unreachable]] = []
-        for node in sorted(self.all(), key=lambda node: node.is_reported_silent):
+        for node in self._likeliest_first():
             try:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))
+                if there:
+                    self._last_holder = node
             except Unreachable as error:
                 silent.append((node, error.bare()))
         if silent and len(found) < len({id_ for id_, _ in chunks}):
@@ -312,6 +328,10 @@ class NodeDirectory:
                 node.is_empty = False  # it may have what the others do not have
             raise silent.pop()[1]
         return found
+
+    def _likeliest_first(self) -> list[NodeRecord]:
+        """The order in which to look for chunks: files that follow each other mostly lie on one node."""
+        return sorted(self.all(), key=lambda node: (node.is_reported_silent, node is not self._last_holder))
 
     async def present_on(
         self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]], *, check: bool = False
@@ -332,8 +352,10 @@ class NodeDirectory:
         nothing."""
         theirs: set[bytes] = set()
         others: set[bytes] = set()
-        for node in self.all():
-            for ids in by_count(chunk_ids, HAS_PER_CALL):
+        for node in self._likeliest_first():
+            if node.is_unreachable:
+                continue
+            for ids in by_count([id_ for id_ in chunk_ids if id_ not in theirs], HAS_PER_CALL):
                 with contextlib.suppress(Unreachable):
                     reply = await self.call(node, HAS, lane_pb2.HasRequest(chunk_ids=ids, sender=member))
                     theirs.update(itertools.compress(ids, reply.sent))
@@ -384,10 +406,18 @@ class NodeDirectory:
     async def refresh(self) -> None:
         """Ask every node for its status; a node that does not answer has none."""
         asked = asyncio.get_running_loop().time()
-        await asyncio.gather(*map(self._refresh_one, self.all()))  # one that hangs holds up no other's news
+        await asyncio.gather(*map(self._refresh_or_probe, self.all()))  # one that hangs holds up no other's news
         self._refreshed = asked
         is_writable = any(node.room for node in self.all())
         self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)
+
+    async def _refresh_or_probe(self, node: NodeRecord) -> None:
+        """While other nodes answer, a silent one is asked in the background."""
+        if not node.is_reported_silent or not any(other.room for other in self.all()):
+            await self._refresh_one(node)
+        elif node.probe is None or node.probe.done():
+            node.probe = asyncio.create_task(self._refresh_one(node))
+            await asyncio.wait([node.probe], timeout=PROBE_SECONDS)
 
     async def _refresh_one(self, node: NodeRecord) -> None:
         try:
@@ -504,9 +534,7 @@ class NodeDirectory:
             connection.abort(Unreachable(f"{node.address} is dialled anew"))
 
     async def close(self) -> None:
-        if self._refreshing is not None:
-            self._refreshing.cancel()
-            await asyncio.wait({self._refreshing})
+        await end_all([task for task in (self._refreshing, *(node.probe for node in self.all())) if task is not None])
         for node in self.all():
             if node.connection is not None:
                 await node.connection.close()
