@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, chunks_of
+from support.homes import Federation, chunks_of, wait_for
 
 pytestmark = pytest.mark.long
 
@@ -30,3 +30,18 @@ def test_a_film_that_fits_no_single_disk_is_spread_and_so_is_its_edit(federation
     bob.nodes[0].kill()
     bob.ok("get", "/media/film", tmp_path / "from both disks")
     assert (tmp_path / "from both disks").read_bytes() == film.read_bytes()
+
+
+def test_an_owner_with_a_dead_node_takes_what_a_friend_writes(federation: Federation, tmp_path: Path) -> None:
+    alice, bob = federation.found(), federation.join("bob")
+    alice.ok("datastore", "create", "/media", "--replicas", "2")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    alice.start()
+    bob.start()
+    alice.add_node()
+    federation.connected()
+    alice.nodes[0].kill()
+    wait_for(lambda: not all(row["answers"] for row in alice.status()["nodes"]), "the node to count as silent")
+    (tmp_path / "photo").write_bytes(b"photo" * 10_000)
+    wait_for(lambda: not bob.run("put", tmp_path / "photo", "/media/photo").code, "bob to have the key")
+    bob.ok("put", "--level", "two", "--timeout", "20", tmp_path / "photo", "/media/second")

@@ -49,6 +49,9 @@ class Disk:
         await asyncio.sleep(CALL_SECONDS)
         return {id_: self._record for id_, _ in chunks if id_ in self.chunks}
 
+    async def holding_in_reach(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, Any]:
+        return await self.holding(store_id, chunks)
+
     async def senders(self, member: str, chunk_ids: list[bytes]) -> tuple[set[bytes], set[bytes]]:
         return set(), set()  # as after a restart: honest homes may name all the same what they name
 

@@ -95,6 +95,8 @@ class Node:
     async def holding(self, store_id: bytes, chunks: list[tuple[bytes, int]]) -> dict[bytes, Node]:
         return {id_: self for id_, _ in chunks if (self.holds_all or id_ in self.chunks) and id_ not in self.broken}
 
+    holding_in_reach = holding
+
     async def senders(self, member: str, chunk_ids: list[bytes]) -> tuple[set[bytes], set[bytes]]:
         return (set(chunk_ids) if member == self.sent_by else set()), set()
 

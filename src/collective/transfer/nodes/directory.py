@@ -79,7 +79,7 @@ class NodeRecord:
     @property
     def is_unreachable(self) -> bool:
         """Whether it gave no status, and has not been connected since: a call would probably wait for its timeout."""
-        return self.is_reported_silent and self.connection is None
+        return self.is_reported_silent and (self.connection is None or self.connection.is_closed)
 
     @property
     def is_bucket(self) -> bool:
@@ -313,9 +313,20 @@ class NodeDirectory:
 
         Raises: Unreachable when something is on none that answers, and one does not answer.
         """
+        return await self._holding_among(self._likeliest_first(), store_id, chunks)
+
+    async def holding_in_reach(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
+        """As `holding`, without the nodes that are known to be unreachable, unless all are. For callers that store what
+        is left out, and do not take it for lost."""
+        nodes = [node for node in self._likeliest_first() if not node.is_unreachable]
+        return await self._holding_among(nodes or self.all(), store_id, chunks)
+
+    async def _holding_among(
+        self, nodes: Iterable[NodeRecord], store_id: bytes, chunks: Sequence[tuple[bytes, int]]
+    ) -> dict[bytes, NodeRecord]:
         found: dict[bytes, NodeRecord] = {}
         silent: list[tuple[NodeRecord, Unreachable]] = []
-        for node in self._likeliest_first():
+        for node in nodes:
             try:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))

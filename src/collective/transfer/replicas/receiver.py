@@ -148,7 +148,7 @@ class ReplicaReceiver:
         layout = self.catalog.reader.layout(store_id, version_id)
         pages = self.catalog.reader.pages(list(layout.pages))
         chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*layout.pages} else []
-        there = await self.nodes.holding(store_id, chunks)
+        there = await self.nodes.holding_in_reach(store_id, chunks)
         begun = [one for one in self.nodes.all() if has_begun(self.catalog.writer, version_id, one.location().address)]
         kept_bytes = size_bytes if begun else sum(size for id_, size in chunks if id_ in there)
         needed_bytes = min(size_bytes, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes))
@@ -185,7 +185,7 @@ class ReplicaReceiver:
             for id_, layout in layouts.items()
             if pages.keys() >= {*layout.pages}
         }
-        there = await self.nodes.holding(store_id, distinct(chain(*chunks.values()))) if chunks else {}
+        there = await self.nodes.holding_in_reach(store_id, distinct(chain(*chunks.values()))) if chunks else {}
         stored = {version_id for version_id, listed in chunks.items() if all(id_ in there for id_, _ in listed)}
         return stored, stored.intersection(stated)
 
@@ -215,7 +215,7 @@ class ReplicaReceiver:
                 wanted[copy.version_id] = chunks_of_pages(copy.pages)
         chunks = dict(chain(*wanted.values()))
         async with self.guard.needing(chunks):
-            there = await self.nodes.holding(request.store_id, list(chunks.items()))
+            there = await self.nodes.holding_in_reach(request.store_id, list(chunks.items()))
             to_show = await self._to_be_shown(sender, request.store_id, list(there))
             pages: dict[bytes, bytes] = {}
             for copy, answer in zip(completed, answers, strict=True):

@@ -1,0 +1,128 @@
+"""Writing in a home with several nodes, of which one may be suspended. In virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from simulation.loop import VirtualLoop
+from transfer.test_nodes import MemoryNode, directory_of
+
+from collective.core.errors import Unreachable
+from collective.net.data.requests import DataReply
+from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
+from collective.wire import lane_pb2
+
+CHUNK = memoryview(bytes(10))
+
+
+class SlowNode(MemoryNode):
+    """Takes `seconds` for any call, and `disk_seconds` more for those that need its disk."""
+
+    def __init__(self) -> None:
+        super().__init__(100)
+        self.seconds = self.disk_seconds = 0.0
+        self.calls: list[int] = []
+
+    async def call(self, method: int, head: bytes, body: Any = b"", **settings: Any) -> DataReply:
+        self.calls.append(method)
+        is_check = method == lane_pb2.LANE_HAS and lane_pb2.HasRequest.FromString(head).check
+        seconds = self.seconds + self.disk_seconds * (is_check or method == lane_pb2.LANE_WRITE)
+        await asyncio.sleep(min(seconds, settings["timeout_seconds"]))
+        if seconds > settings["timeout_seconds"]:
+            raise Unreachable("it is late")
+        return await super().call(method, head, body)
+
+
+class Home:
+    def __init__(self) -> None:
+        self.nodes = [SlowNode() for _ in range(4)]
+        named: Any = {f"node-0{number}": node for number, node in enumerate(self.nodes, 1)}
+
+        async def dial(address: Any, place: str) -> Any:
+            await named[address.local_part].call(lane_pb2.LANE_PING, b"", timeout_seconds=5)  # the handshake
+            return named[address.local_part]
+
+        self.directory = directory_of(named)
+        self.directory._dial = dial
+        self.client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", self.directory.locations()), dial)
+
+
+def in_a_home(test: Callable[[Home], Awaitable[None]]) -> Callable[[], None]:
+    async def scenario() -> None:
+        home = Home()
+        await test(home)
+        await home.client.aclose()
+        await home.directory.close()
+
+    def run() -> None:
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+            runner.run(scenario())
+
+    return run
+
+
+@in_a_home
+async def test_an_upload_waits_once_for_a_suspended_node(home: Home) -> None:
+    await home.client.send(b"a", CHUNK)
+    home.nodes[0].seconds = 1000
+    async with asyncio.timeout(INDEX_SECONDS + 0.5):
+        for id_ in (b"b", b"c"):
+            await home.client.send(id_, CHUNK)
+    assert list(home.nodes[1].chunks) == [b"b", b"c"]
+
+
+@in_a_home
+async def test_a_sleeping_disk_is_waited_for_and_a_hung_one_is_left(home: Home) -> None:
+    home.nodes[0].disk_seconds = 15
+    assert [await home.client.send(b"a", CHUNK) for _ in range(2)] == [True, False]
+    home.nodes[0].disk_seconds = 1000
+    async with asyncio.timeout(DISK_SECONDS + 1):
+        await home.client.send(b"b", CHUNK)
+    assert [list(node.chunks) for node in home.nodes] == [[b"a"], [b"b"], [], []]
+
+
+@in_a_home
+async def test_the_only_node_with_room_is_waited_for(home: Home) -> None:
+    home.nodes[0].seconds = 5
+    for node in home.nodes[1:]:
+        node.capacity_bytes = 0
+    assert await home.client.send(b"a", CHUNK)
+
+
+@in_a_home
+async def test_a_full_node_is_sent_one_chunk(home: Home) -> None:
+    home.nodes[0].capacity_bytes = 0
+    for id_ in (b"a", b"b"):
+        await home.client.for_content().send(id_, CHUNK)
+    assert home.nodes[0].calls.count(lane_pb2.LANE_WRITE) == 1
+
+
+@in_a_home
+async def test_an_edit_goes_to_the_node_with_the_rest_of_its_file(home: Home) -> None:
+    """Also when that node is restarting; other files go where they went before."""
+    holder, edit = home.nodes[2], home.client.for_content()
+    holder.chunks[b"old"], holder.silent = 10, True
+    asyncio.get_running_loop().call_later(3, setattr, holder, "silent", False)
+    assert await edit.present([(b"old", 10)]) == {b"old"}
+    await asyncio.gather(edit.send(b"new", CHUNK), home.client.for_content().send(b"other", CHUNK))
+    assert [list(node.chunks) for node in home.nodes] == [[b"other"], [], [b"old", b"new"], []]
+
+
+@in_a_home
+async def test_the_coordinator_does_not_wait_for_a_silent_node_and_notices_its_return(home: Home) -> None:
+    home.nodes[0].seconds = 1000
+    await home.directory.refresh()
+    async with asyncio.timeout(1):
+        assert len(await home.directory.all_for_writing(b"key", 1)) == 3
+        assert await home.directory.holding_in_reach(b"store", [(b"new", 1)]) == {}
+        assert await home.directory.senders("bob", [b"new"]) == (set(), set())
+    with pytest.raises(Unreachable):
+        await home.directory.holding(b"store", [(b"new", 1)])
+    home.nodes[0].seconds = 1
+    for _ in range(2):
+        await asyncio.sleep(10)
+        await home.directory.refresh()
+    assert len(await home.directory.all_for_writing(b"key", 1)) == 4
