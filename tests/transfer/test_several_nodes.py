@@ -13,7 +13,8 @@ from transfer.test_nodes import MemoryNode, directory_of
 from collective.core.errors import Unreachable
 from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
-from collective.wire import lane_pb2
+from collective.transfer.content.upload import ChunkSink, Uploaded, upload_whole
+from collective.wire import feed_pb2, lane_pb2
 
 CHUNK = memoryview(bytes(10))
 
@@ -82,6 +83,21 @@ async def test_a_sleeping_disk_is_waited_for_and_a_hung_one_is_left(home: Home) 
     async with asyncio.timeout(DISK_SECONDS + 1):
         await home.client.send(b"b", CHUNK)
     assert [list(node.chunks) for node in home.nodes] == [[b"a"], [b"b"], [], []]
+
+
+@in_a_home
+async def test_a_file_is_whole_without_the_node_that_died_in_its_middle(home: Home) -> None:
+    large = memoryview(bytes(300_000))
+    home.nodes[0].capacity_bytes = home.nodes[1].capacity_bytes = 1_000_000
+
+    async def send(client: ChunkSink) -> Uploaded:
+        await client.send(b"a", large)
+        home.nodes[0].silent = True
+        await client.send(b"b", large)
+        return Uploaded(feed_pb2.Layout(), [], [], 0)
+
+    await upload_whole(home.client, send)
+    assert home.nodes[1].chunks.keys() == {b"a", b"b"}
 
 
 @in_a_home

@@ -18,7 +18,7 @@ from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.library_client import ReadSide
 from collective.daemon.runtime import first_error
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.upload import Uploaded, encrypt_small_file, missing_bytes, upload_file
+from collective.transfer.content.upload import Uploaded, encrypt_small_file, missing_bytes, upload_file, upload_whole
 from collective.wire import control_pb2
 
 ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds to their sum
@@ -43,7 +43,7 @@ class PortionUpload:
         if put.expected_version_id:
             plan = await asyncio.to_thread(_as_before, plan, self.reader, file, self.owner)
         with _reading(file.source):
-            uploaded = await upload_file(file.source, plan, self.client.for_content(), advance)
+            uploaded = await upload_whole(self.client, lambda client: upload_file(file.source, plan, client, advance))
         self._describe(put, uploaded)
         return uploaded.sent_bytes
 

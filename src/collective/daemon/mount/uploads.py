@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from collective.core.clock import Clock
 from collective.core.errors import Refused
@@ -18,7 +19,7 @@ from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.upload import TICKETS_TRIED, Previous, upload_content
+from collective.transfer.content.upload import TICKETS_TRIED, Previous, upload_content, upload_whole
 from collective.wire import control_pb2, feed_pb2
 
 BeginUpload = Callable[[bytes, int], Awaitable[control_pb2.BeginUploadReply]]
@@ -63,8 +64,8 @@ class Uploader:
             if content.previous is not None:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
                 previous = Previous(source.layout, source.chunks)
-            client = plan.client.for_content()
-            uploaded = await upload_content(content, plan.plan, client, changed=content.changed, previous=previous)
+            send = partial(upload_content, content, plan.plan, changed=content.changed, previous=previous)
+            uploaded = await upload_whole(plan.client, send)
         except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan
             if self._plans.get(content.store_id) is plan:
                 del self._plans[content.store_id]

@@ -73,14 +73,20 @@ class NodeClient:
         """Not `is_own`: the nodes are another member's."""
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
         self.write_order = self._nodes
+        self.used_at: dict[_Node, float] = {}  # when each node last took a chunk, or had one
         self._small = Batcher[tuple[bytes, memoryview], set[bytes]](lambda chunks: self.send_many(dict(chunks)))
 
     def for_content(self) -> NodeClient:
         """A client for one content, which writes to the node that has most of it: a content that is spread is lost with
         any of its disks. It uses this client's connections, and is not closed itself."""
         client = copy.copy(self)
-        client.write_order = self._nodes.copy()
+        client.write_order, client.used_at = self._nodes.copy(), {}
         return client
+
+    @property
+    def has_lost_a_node(self) -> bool:
+        """Whether a node failed after it last took or had a chunk."""
+        return any(node.skipped_until >= at + SKIP_SECONDS for node, at in self.used_at.items())
 
     async def present(self, chunks: Sequence[Chunk], *, check: bool = False) -> set[bytes]:
         """Which chunks are there. What only a silent node has counts as missing, unless all are silent.
@@ -89,6 +95,7 @@ class NodeClient:
         Raises: Unreachable and others.
         """
         held: dict[_Node, set[bytes]] = {}
+        began = asyncio.get_running_loop().time()
 
         async def ask(node: _Node) -> None:
             with contextlib.suppress(Unreachable):
@@ -107,6 +114,7 @@ class NodeClient:
                 failure = failure or error.bare()
         if chunks and not held:
             raise failure or _no_node()
+        self.used_at |= {node: began for node in held if held[node]}
         if self.write_order is not self._nodes:
             self.write_order.sort(key=lambda node: (node not in held, -len(held.get(node, ()))))
         return set().union(*held.values())
@@ -146,7 +154,10 @@ class NodeClient:
         while turns:
             node, is_prompt = turns.pop(0)
             try:
-                return sent | (left.keys() - await node.write(left, is_prompt=is_prompt))
+                began = asyncio.get_running_loop().time()
+                there = await node.write(left, is_prompt=is_prompt)
+                self.used_at[node] = began
+                return sent | (left.keys() - there)
             except (Full, Unreachable) as error:
                 if isinstance(error, Full) or not isinstance(reasons[0], Full):
                     reasons = [error.bare()]

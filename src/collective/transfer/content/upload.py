@@ -101,6 +101,16 @@ async def upload(source: Path, plan: UploadPlan, dial: Dial) -> Uploaded:
         return await upload_file(source, plan, client, lambda done: None)
 
 
+async def upload_whole(nodes: NodeClient, send: Callable[[ChunkSink], Awaitable[Uploaded]]) -> Uploaded:
+    """Send one content, to one node if that has room. If the node fails meanwhile, the part that it took is sent to
+    another: it may never come back, and the source is often removed next. Raises: as `send`."""
+    client = nodes.for_content()
+    first = await send(client)
+    if not client.has_lost_a_node:
+        return first
+    return replace(await send(client), sent_bytes=first.sent_bytes)
+
+
 async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: ChunkSink) -> int:
     """How many encrypted bytes of files no node has: they are read and encrypted, nothing is sent. Raises: as
     `upload`."""
