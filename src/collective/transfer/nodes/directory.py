@@ -316,8 +316,8 @@ class NodeDirectory:
         return await self._holding_among(self._likeliest_first(), store_id, chunks)
 
     async def holding_in_reach(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
-        """As `holding`, without the nodes that are known to be unreachable, unless all are. For callers that store what
-        is left out, and do not take it for lost."""
+        """As `holding`, without the nodes that are known to be unreachable, unless all are. For callers that store or
+        fetch again what is left out."""
         nodes = [node for node in self._likeliest_first() if not node.is_unreachable]
         return await self._holding_among(nodes or self.all(), store_id, chunks)
 

@@ -307,10 +307,10 @@ class ChunkRepair:
         layouts = (self.catalog.reader.layout(*version) for version in holdings.versions_lost(self.catalog.writer))
         return any(self.catalog.reader.page(name) is None for layout in layouts for name in layout.pages)
 
-    async def _lacking(self, version: Version, *, in_reach: bool = False) -> list[tuple[bytes, int]]:
-        """(id, encrypted size) of the version's chunks that none of our nodes has. Notes those that were repaired."""
+    async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
+        """(id, encrypted size) of the version's chunks that no node in reach has. Notes those that were repaired."""
         chunks = chunks_of_pages(self._pages(version))
-        there = await (self.nodes.holding_in_reach if in_reach else self.nodes.holding)(version[0], chunks)
+        there = await self.nodes.holding_in_reach(version[0], chunks)
         for node in self.nodes.all():
             elsewhere = (id_ for id_, holder in there.items() if id_ in node.missing and holder is not node)
             self._repaired.setdefault(node.address, set()).update(elsewhere)
@@ -323,7 +323,7 @@ class ChunkRepair:
         ids = [id_ for id_, _ in chunks_of_pages(pages)]
         await needing.enter_async_context(self.guard.needing(ids))
         async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
-            if lacking := await self._lacking(version, in_reach=True):
+            if lacking := await self._lacking(version):
                 await self._pull(version, lacking, pages)
                 self.received_bytes += sum(size for _, size in lacking)
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
