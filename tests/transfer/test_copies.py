@@ -946,6 +946,19 @@ async def test_a_copy_that_fits_stays_on_one_node(world: World, monkeypatch: pyt
         assert (offer.node.address, len(offer.other_nodes)) == (BOB, others)
 
 
+async def test_a_file_that_has_grown_is_copied_to_the_node_with_its_beginning(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store_id, film = a_film(world, [ALICE, BOB])
+    world.federation.sync()
+    alice, empty = world.federation.catalogs["alice"], world.nodes.setdefault("empty", Node("empty", world))
+    (first, _), *_ = chunks_of_pages(alice.reader.pages_of(alice.reader.layout(store_id, film)))
+    world.nodes[BOB].chunks.add(first)
+    monkeypatch.setattr(Node, "all_for_writing", AsyncMock(return_value=[empty, world.nodes[BOB]]))
+    await world.rounds(world.maker())
+    assert (copies_to_send(alice), empty.chunks) == ([], set())
+
+
 @pytest.mark.parametrize("end", ["ticket", "placement", "next offer", "no disk"])
 async def test_a_copy_on_its_way_reserves_its_part_of_the_pledge(world: World, end: str) -> None:
     """Two owners offer 20 MB each for a pledge of 25. The second is accepted when the first one's reservation ends."""

@@ -509,6 +509,7 @@ class OfferCopyRequest(_message.Message):
     HEAD_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     SEVERAL_NODES_FIELD_NUMBER: _builtins.int
+    SAMPLE_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     layout_hash: _builtins.bytes
@@ -523,6 +524,10 @@ class OfferCopyRequest(_message.Message):
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___OfferedCopy]:
         """more versions of the store; who does not know them answers the first alone"""
 
+    @_builtins.property
+    def sample(self) -> _containers.RepeatedCompositeFieldContainer[Global___SampledChunk]:
+        """with that: up to 32 of its chunks, which an earlier version may have brought"""
+
     def __init__(
         self,
         *,
@@ -533,14 +538,37 @@ class OfferCopyRequest(_message.Message):
         head: _feed_pb2.Position | None = ...,
         others: _abc.Iterable[Global___OfferedCopy] | None = ...,
         several_nodes: _builtins.bool = ...,
+        sample: _abc.Iterable[Global___SampledChunk] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "layout_hash", b"layout_hash", "others", b"others", "sealed_bytes", b"sealed_bytes", "several_nodes", b"several_nodes", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "layout_hash", b"layout_hash", "others", b"others", "sample", b"sample", "sealed_bytes", b"sealed_bytes", "several_nodes", b"several_nodes", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OfferCopyRequest: _TypeAlias = OfferCopyRequest  # noqa: Y015
+
+@_typing.final
+class SampledChunk(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SEALED_BYTES_FIELD_NUMBER: _builtins.int
+    id: _builtins.bytes
+    sealed_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        id: _builtins.bytes = ...,
+        sealed_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "sealed_bytes", b"sealed_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SampledChunk: _TypeAlias = SampledChunk  # noqa: Y015
 
 @_typing.final
 class OfferedCopy(_message.Message):

@@ -79,6 +79,8 @@ class NodeClient:
     def for_content(self) -> NodeClient:
         """A client for one content, which writes to the node that has most of it: a content that is spread is lost with
         any of its disks. It uses this client's connections, and is not closed itself."""
+        if len(self._nodes) == 1:
+            return self
         client = copy.copy(self)
         client.write_order, client.used_at = self._nodes.copy(), {}
         return client

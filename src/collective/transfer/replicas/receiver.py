@@ -22,7 +22,7 @@ from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import has_begun, hosted_here, note_arrived, note_begun
 from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import note_deleted
-from collective.chunks import compute_layout_hash, page_name
+from collective.chunks import HASH_BYTES, compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
@@ -34,6 +34,7 @@ from collective.wire import control_pb2, feed_pb2
 
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = 4096  # versions
+SAMPLE_AT_MOST = 32  # chunks
 RESERVED_AT_MOST = 16_384  # versions: what thirty senders have on their way at once
 LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
 PLEDGE_FULL = "pledged bytes for others and cannot take"  # in that refusal of every release; senders look for it
@@ -148,13 +149,15 @@ class ReplicaReceiver:
         layout = self.catalog.reader.layout(store_id, version_id)
         pages = self.catalog.reader.pages(list(layout.pages))
         chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*layout.pages} else []
-        there = await self.nodes.holding_in_reach(store_id, chunks)
+        sample = [(one.id, one.sealed_bytes) for one in request.sample[:SAMPLE_AT_MOST] if len(one.id) == HASH_BYTES]
+        there = await self.nodes.holding_in_reach(store_id, chunks or sample)
         begun = [one for one in self.nodes.all() if has_begun(self.catalog.writer, version_id, one.location().address)]
         kept_bytes = size_bytes if begun else sum(size for id_, size in chunks if id_ in there)
         needed_bytes = min(size_bytes, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes))
         if request.several_nodes:
             nodes = await self.nodes.all_for_writing(version_id, needed_bytes)
-            nodes.sort(key=lambda one: one not in begun)  # a spread copy is lost with any of its disks
+            # a spread copy is lost with any of its disks
+            nodes.sort(key=lambda one: (one not in begun, -sum(holder is one for holder in there.values())))
             if needed_bytes >= layout.size_bytes and self.nodes.has_room(nodes[0], needed_bytes):
                 del nodes[1:]  # the sender would connect to each, and find nothing
         else:

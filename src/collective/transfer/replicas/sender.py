@@ -441,6 +441,9 @@ class ReplicaSender:
                 for copy in others
             ],
         )
+        if request.several_nodes:  # mostly of the beginning, which is all that a growing file had before
+            for id_, size_bytes in (first.chunks[2**power - 1] for power in range(len(first.chunks).bit_length())):
+                request.sample.add(id=id_, sealed_bytes=size_bytes)
         try:
             offer = await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
         except (Full, NotFound):
