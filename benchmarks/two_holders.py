@@ -2,13 +2,14 @@
 
     python benchmarks/two_holders.py [--delay MS] [--seconds 15] [--lines 10,50,0 …]
 
-alice owns the film, carol has the second copy, and bob reads it with `cat` in a new mount and with `get`. Each case
+alice owns the film, carol has the second copy, and bob reads it with `cat` in a mount, `get` and `pin`. Each case
 names the Mbit/s from alice, from carol, and of bob's own line (0: no limit). Needs root and nftables.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import subprocess
 import tempfile
@@ -18,8 +19,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
-from support.homes import Federation, Home
+from support.homes import Federation, Home, chunks_of, wait_for
 from support.networks import Line, Network
+
+from collective.core.layout import CHUNK_SIZE_BYTES
 
 CASES = ("10,50,0", "50,10,0", "20,20,0", "3,3,0", "50,50,20", "50,50,4")
 
@@ -43,6 +46,13 @@ def read(bob: Home, network: Network, film: Path, least_seconds: float) -> None:
     bob.ok("umount", mountpoint)
     with timed("get", network, size_bytes, least_seconds):
         bob.ok("get", f"/media/{film.name}", f"{film}.fetched", timeout=20 * least_seconds)
+    bob.stop()  # it remembers the lines of the last case
+    bob.start("--pledge", "0")
+    wait_for(lambda: sum(peer["connected"] for peer in bob.status()["peers"]) == 2, "both holders")
+    chunk_count = len(chunks_of(bob)) + math.ceil(size_bytes / CHUNK_SIZE_BYTES)
+    with timed("pin", network, size_bytes, least_seconds):
+        bob.ok("pin", f"/media/{film.name}")
+        wait_for(lambda: len(chunks_of(bob)) >= chunk_count, "the pinned film", 20 * least_seconds)
 
 
 def main() -> None:

@@ -20,6 +20,7 @@ from support.nodes import CHUNK, CLOCK, FOREVER, SECRET, STORE_ID, Connection, W
 from collective.chunks import EncryptedChunk, compute_layout_hash, derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
+from collective.core.layout import ChunkReference, encode_page
 from collective.identity import ComponentKind, generate_signing_key
 from collective.net.data.requests import DataReply
 from collective.transfer.content.small_chunks import ask_present
@@ -228,6 +229,29 @@ async def test_damage_that_a_repair_meets_is_reported(world: World) -> None:
     assert [one async for one in brought] == [size]
     await fetcher.close()
     assert world.nodes["alice"].store.missing(b"", 10) == [id_]
+
+
+@pytest.mark.parametrize(
+    ("mbit", "present", "expected"),
+    [((10, 50), "ab", "abbb"), ((50, 10), "ab", "abaa"), ((200, 900), "ab", "aaaa"), ((10, 50), "a", "aaaa")],
+)
+async def test_a_repair_stays_with_the_fastest_holder(
+    mbit: tuple[int, int], present: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = []
+
+    async def read(source, *place):
+        asked.append(source.holder.domain)
+        return mbit["ab".index(asked[-1])] * 125_000
+
+    monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
+    reader = SimpleNamespace(holders=lambda *version: ["a", "b"], partial_holders=lambda *version: ["partly"])
+    catalog = SimpleNamespace(reader=reader, own_domain="own", clock=CLOCK)
+    elsewhere, id_ = Elsewhere(catalog, None, None, None, {*present, "partly"}), b"c" * 32
+    pages = [encode_page([ChunkReference(id_, CHUNK)])]
+    async for _ in elsewhere.bring((STORE_ID, b""), pages, [(id_, CHUNK)] * 4, AsyncMock()):
+        pass
+    assert asked == [*expected]
 
 
 async def test_a_node_checks_a_chunk_that_its_recipient_refuses(world: World) -> None:

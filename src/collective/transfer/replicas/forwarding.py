@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from collective.catalog import Catalog
 from collective.catalog.holdings import is_missing_here
@@ -17,6 +17,7 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
+from collective.core.sizes import MIB
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.transfer.content.holder import Holder
@@ -30,6 +31,9 @@ from collective.wire import control_pb2, lane_pb2
 FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
 READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
 MOST_GROWTH = 8  # from one read to the next: a short one may pass in a burst
+MEASURED_BYTES = MIB  # a smaller chunk says little of a line
+FAST_BYTES_PER_SECOND = 12_500_000  # no other holder is tried beside such a line
+SPEED_KEPT_SECONDS = 1800.0  # then a slow holder sends one chunk again
 
 
 @dataclass
@@ -38,10 +42,11 @@ class _Source:
 
     holder: Holder
     segments: int = FIRST_SEGMENTS
+    is_last_resort: bool = False
 
-    async def read(self, id_: bytes, page_index: int, page: bytes, into: memoryview) -> None:
-        """Fill `into` with a whole chunk. Raises: as `Holder.read`, Corrupt."""
-        first, now = 0, self.holder.clock.monotonic
+    async def read(self, id_: bytes, page_index: int, page: bytes, into: memoryview) -> float:
+        """Fill `into` with a whole chunk; bytes per second of the fastest read. Raises: as `Holder.read`, Corrupt."""
+        first, speed, now = 0, 0.0, self.holder.clock.monotonic
         while part := into[first * ENCRYPTED_SEGMENT_BYTES : (first + self.segments) * ENCRYPTED_SEGMENT_BYTES]:
             count, began = -(-len(part) // ENCRYPTED_SEGMENT_BYTES), now()
             _, got = await self.holder.read(id_, page_index, page, first, count, part, hashes=False)
@@ -49,6 +54,8 @@ class _Source:
                 raise Corrupt("the answer has another length than was asked for")
             first += count
             self.segments = max(1, int(count * READ_SECONDS / max(now() - began, READ_SECONDS / MOST_GROWTH)))
+            speed = max(speed, got / max(now() - began, 1e-6))
+        return speed
 
 
 @dataclass
@@ -60,6 +67,7 @@ class Elsewhere:
     connections: ConnectionPool
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
+    _speeds: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: bytes per second, valid until
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
         """Other members that hold a version; `partial_too`: and those that may have some of it."""
@@ -81,15 +89,20 @@ class Elsewhere:
             _Source(Holder(domain, *version, self.provider, self.connections, self.catalog.clock))
             for domain in self.holders(version, partial_too=True)
         ]
+        whole = self.holders(version) if len(sources) > 1 else ()
+        for source in sources:
+            source.is_last_resort = source.holder.domain not in whole or source.holder.domain not in self.present
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         largest_bytes = max((size for _, size in chunks), default=0)
         buffer = memoryview(bytearray(min(largest_bytes, MAX_ENCRYPTED_CHUNK_BYTES)))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
-            for source in sources.copy():
+            for source in sorted(sources, key=self._speed, reverse=True):
                 holder, was_read = source.holder, False
                 try:
-                    await source.read(id_, index, pages[index], buffer[:size])
+                    speed = await source.read(id_, index, pages[index], buffer[:size])
+                    if size >= MEASURED_BYTES:
+                        self._speeds[holder.domain] = speed, self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
                     was_read = True
                     await store(id_, buffer[:size])
                     break
@@ -97,7 +110,7 @@ class Elsewhere:
                     if was_read and not isinstance(error, Corrupt):  # not the holder's fault
                         raise
                     sources.remove(source)
-                    sources.append(_Source(holder))  # asked last: an absent one would cost each chunk a timeout
+                    sources.append(_Source(holder, is_last_resort=True))  # else it may cost each chunk a timeout
                     reasons.append(f"{holder.domain}: {error.message}")
                     if isinstance(error, Corrupt):
                         with suppress(CollectiveError):
@@ -105,6 +118,13 @@ class Elsewhere:
             else:
                 raise Unreachable(f"a lost chunk is nowhere to be had: {'; '.join(reasons) or 'no other copy'}")
             yield size
+
+    def _speed(self, source: _Source) -> float:
+        """Holders count as fast until they were measured, so each is tried once."""
+        if source.is_last_resort:
+            return 0.0
+        speed, until = self._speeds.get(source.holder.domain, (0.0, 0.0))
+        return min(speed, FAST_BYTES_PER_SECOND) if self.catalog.clock.monotonic() < until else FAST_BYTES_PER_SECOND
 
     def may_send(self, version: Version, member: str) -> bool:
         """Whether a version that does not count as held here can be had for a member from another home."""
