@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import threading
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from support.clocks import ManualClock
 from support.nodes import CHUNK
 
 from collective.chunks import DiskReader
+from collective.chunks.disk_reader import chunk_file
 from collective.core.errors import Corrupt, Unreachable
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import disk_reader, note_disk, note_limits
 from collective.transfer.content import own_disk
+from collective.transfer.content.holder import Holder
 from collective.transfer.content.own_disk import FOLDER_SECONDS, OwnDisk
 
 WANTED = b"chunk", 1 << 20, 0, 16
@@ -65,14 +69,28 @@ async def test_of_several_disks_only_the_one_with_the_version_is_touched(world, 
     ticket.nodes.insert(0, type(node.location)(address=f"node-02@{node.domain}"))
     note_disk(HomeFolder(tmp_path), "node-02", tmp_path / "asleep")
 
-    def noted(folders, *run, hashes):
-        touched.update(folders)
-        return read_run(folders, *run, hashes=hashes)
+    def noted(folder, *run, hashes):
+        touched.add(folder)
+        return read_run(folder, *run, hashes=hashes)
 
     monkeypatch.setattr(world, "ticket", lambda node: ticket)
     monkeypatch.setattr(own_disk, "read_run", noted)
     assert await world.read_all(fetcher) == CONTENT
     assert touched == {node.folder}
+
+
+async def test_a_hung_disk_hides_no_other_while_the_node_is_off(world, node, fetcher, tmp_path, monkeypatch):
+    answers, hung = threading.Event(), tmp_path / "hung"
+
+    def path(folder, *chunk):
+        assert folder != hung or answers.wait(5)
+        return chunk_file(folder, *chunk)
+
+    monkeypatch.setattr("collective.chunks.disk_reader.chunk_file", path)
+    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("it is off")))
+    fetcher.own_disk = OwnDisk(DiskReader(lambda: [hung, tmp_path / "empty", node.folder]), fetcher.clock)
+    assert await world.read_all(fetcher) == CONTENT
+    answers.set()
 
 
 @pytest.mark.parametrize("damage", [lambda data: data[:1000], lambda data: data[:1000] + bytes(16) + data[1016:]])
@@ -87,7 +105,8 @@ async def test_a_damaged_chunk_is_refused(world, node, fetcher, damage):
 async def test_a_film_hardly_waits_for_a_suspended_process(silence_seconds, monkeypatch):
     """It takes seconds to find out that nobody answers, so that is tried again the later the longer it took."""
     clock = ManualClock()
-    disk = OwnDisk(DiskReader(list), clock)
+    disk = OwnDisk(DiskReader(lambda: ["disk"]), clock)
+    monkeypatch.setattr(own_disk, "find_chunk", lambda folder, *chunk: folder)
     monkeypatch.setattr(own_disk, "read_run", lambda *run, hashes: (b"", b"film"))
     asked = 0
 

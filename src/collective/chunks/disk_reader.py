@@ -31,18 +31,24 @@ def read_beginnings(folder: Path, wanted: Sequence[tuple[bytes, int, int]]) -> l
         files: list[OpenFile | None] = [None] * len(wanted)
         for index, (id_, size_bytes, segments) in enumerate(wanted):
             with suppress(NotFound, OSError):
-                files[index] = file = opened.enter_context(_open([folder], id_, size_bytes))
+                files[index] = file = opened.enter_context(_open(folder, id_, size_bytes))
                 os.posix_fadvise(file.descriptor, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
                 file.prefetch_hash_list()
         return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
 
 
+def find_chunk(folder: Path, id_: bytes, size_bytes: int) -> Path:
+    """Returns the folder, if the chunk is there. Blocks. Raises: NotFound."""
+    with _open(folder, id_, size_bytes):
+        return folder
+
+
 def read_run(
-    folders: Sequence[Path], id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
+    folder: Path, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
 ) -> tuple[bytes, memoryview]:
     """The hash list of a chunk of this encrypted size, if asked for, and encrypted segments, in `memory` as
-    `ChunkStore.read_segments` puts them there. Blocks. Raises: NotFound (no folder has it), Corrupt."""
-    with _open(folders, id_, size_bytes) as file:
+    `ChunkStore.read_segments` puts them there. Blocks. Raises: NotFound, Corrupt."""
+    with _open(folder, id_, size_bytes) as file:
         try:
             start, wanted = range_of(size_bytes, first, count, memory)
             return file.hash_list(id_) if hashes else b"", file.read(memory, start, wanted)
@@ -50,11 +56,11 @@ def read_run(
             raise Corrupt(f"a stored chunk cannot be read: {error}") from error
 
 
-def _open(folders: Sequence[Path], id_: bytes, size_bytes: int) -> OpenFile:
-    for folder in folders:
-        with suppress(OSError):  # not there, or the disk is not
-            return OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
-    raise NotFound("no disk of this machine has that chunk")
+def _open(folder: Path, id_: bytes, size_bytes: int) -> OpenFile:
+    try:
+        return OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
+    except OSError as error:  # not there, or the disk is not
+        raise NotFound("this disk does not have that chunk") from error
 
 
 def _beginning(file: OpenFile, id_: bytes, size_bytes: int, segments: int) -> tuple[bytes, bytes] | None:

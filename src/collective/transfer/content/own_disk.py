@@ -15,9 +15,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.disk_reader import DiskReader, read_beginnings, read_run
+from collective.chunks.disk_reader import DiskReader, find_chunk, read_beginnings, read_run
 from collective.core.clock import Clock
-from collective.core.disk_threads import DiskThreads
+from collective.core.disk_threads import SPIN_UP_SECONDS, DiskThreads
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
@@ -36,7 +36,7 @@ class OwnDisk:
         self._clock = clock
         self._ask_again = float("-inf")
         self._folders: dict[str, tuple[float, Path | None]] = {}  # by node: valid until, and its folder
-        self._readers = defaultdict[tuple[Path, ...], DiskThreads](lambda: DiskThreads(READERS))
+        self._readers = defaultdict[Path, DiskThreads](lambda: DiskThreads(READERS))
 
     async def read(
         self,
@@ -55,14 +55,14 @@ class OwnDisk:
         asked = self._clock.monotonic()
         if asked < self._ask_again:
             try:
-                return await read(self._disks.folders())
+                return await read(await self._search(run))
             except NotFound:  # another machine of this home has it
                 return await ask_node()
         try:
             return await ask_node()
         except Unreachable as error:
             try:
-                found = await read(self._disks.folders())
+                found = await read(await self._search(run))
             except CollectiveError:
                 raise error from None
             now = self._clock.monotonic()
@@ -75,7 +75,7 @@ class OwnDisk:
         """As `read`, from that node's disk alone. None: the node has to be asked."""
         if (folder := self._folder_of(node)) is not None:
             with suppress(CollectiveError):
-                return await self._read(run, memory, [folder], hashes=hashes)
+                return await self._read(run, memory, folder, hashes=hashes)
         return None
 
     async def read_beginnings(
@@ -86,7 +86,7 @@ class OwnDisk:
         for node in set(nodes):
             if (folder := self._folder_of(node)) is not None:
                 there = [one for name, one in zip(nodes, wanted, strict=True) if name == node]
-                reads[node] = self._readers[folder,].submit(partial(read_beginnings, folder, there))
+                reads[node] = self._readers[folder].submit(partial(read_beginnings, folder, there))
         try:
             found = {node: await asyncio.wrap_future(read) for node, read in reads.items()}
         finally:
@@ -94,11 +94,24 @@ class OwnDisk:
                 read.cancel()
         return [found[node].pop(0) if node in found else None for node in nodes]
 
-    async def _read(
-        self, run: Run, memory: memoryview, folders: Sequence[Path], *, hashes: bool
-    ) -> tuple[bytes, memoryview]:
-        reading = partial(read_run, folders, *run, memory, hashes=hashes)
-        return await asyncio.wrap_future(self._readers[tuple(folders)].submit(reading))
+    async def _search(self, run: Run) -> Path:
+        """The folder with the chunk. All disks are asked at once, since one may hang. Raises: NotFound."""
+        searches = [
+            asyncio.wrap_future(self._readers[folder].submit(partial(find_chunk, folder, *run[:2])))
+            for folder in self._disks.folders()
+        ]
+        try:
+            for search in asyncio.as_completed(searches, timeout=SPIN_UP_SECONDS):
+                with suppress(NotFound, TimeoutError):
+                    return await search
+        finally:
+            for unneeded in searches:
+                unneeded.cancel()
+        raise NotFound("no disk of this machine has that chunk")
+
+    async def _read(self, run: Run, memory: memoryview, folder: Path, *, hashes: bool) -> tuple[bytes, memoryview]:
+        reading = partial(read_run, folder, *run, memory, hashes=hashes)
+        return await asyncio.wrap_future(self._readers[folder].submit(reading))
 
     def _folder_of(self, node: str) -> Path | None:
         now, known = self._clock.monotonic(), self._folders.get(node)
