@@ -18,6 +18,7 @@ from collective.transfer.content.holder import Holder
 from collective.transfer.content.holder_speeds import PROBE_AGAIN_SECONDS, HolderSpeeds
 
 MBIT = 125_000
+WAITED_FOR = ("sending", "sending tickets", "answering later reads slowly", "backed off by another read")
 
 
 class Lines:
@@ -73,7 +74,7 @@ async def test_a_line_that_keeps_up_causes_no_probe() -> None:
     assert not lines.sent["carol"]
 
 
-@pytest.mark.parametrize("alice_is", ["sending", "silent", "answering later reads", "slower"])
+@pytest.mark.parametrize("alice_is", [*WAITED_FOR, "silent", "answering later reads", "slower"])
 async def test_when_a_late_distant_holder_is_overtaken(
     world: World, monkeypatch: pytest.MonkeyPatch, alice_is: str
 ) -> None:
@@ -82,12 +83,16 @@ async def test_when_a_late_distant_holder_is_overtaken(
     await copy(world, alice, bob)
     fetcher, looks, answers, real_read = world.fetcher(), count(), asyncio.Event(), Holder.read
 
-    def received_bytes(holder: Holder) -> int:
+    def received_bytes(peer: str) -> int:
         if (look := next(looks)) == 10:
             answers.set()
-        if alice_is == "answering later reads":
+        if alice_is.startswith("answering later reads"):
             rate, later = fetcher.rates[alice.domain], fetcher.clock.monotonic() + 10
-            rate.answered(rate.asked(later), 1, later)
+            rate.answered(rate.asked(later), 1, later + 5 * alice_is.endswith("slowly"))
+        if alice_is == "backed off by another read":
+            fetcher.back_off(Mock(domain=alice.domain), "it is silent")
+        if alice_is == "sending tickets" and peer == alice.location.address:
+            return 0
         if alice_is == "slower":
             fetcher.speeds._speeds = {alice.domain: 1, bob.domain: 2}
         return 0 if alice_is == "silent" else look * download.FLOWING_BYTES
@@ -99,10 +104,12 @@ async def test_when_a_late_distant_holder_is_overtaken(
 
     world.is_far = lambda domain: True
     monkeypatch.setattr(download, "FLOWING_SECONDS", 0.001)
-    for name, value in {"read": read, "patience_seconds": 0.001, "received_bytes": property(received_bytes)}.items():
-        monkeypatch.setattr(Holder, name, value)
+    monkeypatch.setattr(Holder, "read", read)
+    monkeypatch.setattr(Holder, "patience_seconds", 0.001)
+    monkeypatch.setattr(fetcher.connections, "received_bytes", received_bytes)
     assert await world.read_all(fetcher) == content
-    server = alice if alice_is == "sending" else bob
+    server = alice if alice_is in WAITED_FOR else bob
+    monkeypatch.undo()
     assert fetcher.served == {server.domain: len(content)}
     for peer in (server.domain, server.location.address):
         assert fetcher.connections.received_bytes(peer) > len(content)

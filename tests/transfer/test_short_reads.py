@@ -7,6 +7,7 @@ import math
 import os
 import random
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 from support.nodes import CHUNK, FOREVER, RunningNode, World, copy
@@ -152,6 +153,22 @@ async def test_a_silent_holder_is_given_up(world: World) -> None:
     assert out == content[3 * SEGMENT_BYTES : 4 * SEGMENT_BYTES]
     assert source._fetcher.bytes_by_member()["bob.media.collective"] == SEGMENT_BYTES
     await close(source)
+
+
+@pytest.mark.parametrize("moves", [True, False])
+async def test_a_long_queue_is_given_up_only_when_it_stands(moves: bool) -> None:
+    """Its bytes would come twice."""
+    now, sender = Mock(return_value=0.0), Mock(patience_seconds=FOREVER)
+    sender.shown.return_value = Mock(handle=1, connection=Mock(heard_at=asyncio.get_running_loop().time()))
+    reads = short_reads.ShortReads(now, Mock(), Mock())
+    *_, last = [reads.begin(sender, Mock(id=b""), 0, memoryview(b"x"), None) for _ in range(4)]
+    for oldest in list(reads.under_way)[:3]:
+        now.return_value += 1.0
+        reads._look()
+        if moves:
+            del reads.under_way[oldest]
+    assert last.done() != moves
+    reads.close()
 
 
 async def test_an_answer_that_waits_behind_other_bytes_is_waited_for(

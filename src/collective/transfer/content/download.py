@@ -405,7 +405,16 @@ class VersionSource:
         if (holder := self._holders.best()) is None:
             return None
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
-        return self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
+        done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
+        if done is not None and (rate := self._fetcher.rates.get(holder.domain)) is not None:
+            began = self._fetcher.clock.monotonic()
+            done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
+        return done
+
+    def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk) -> None:
+        """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""
+        if rate.is_queued(self._fetcher.clock.monotonic() - began):
+            self._fetcher.speeds.waited(holder.domain, began, self._holders.others_with_all, chunk)
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
@@ -521,12 +530,14 @@ class VersionSource:
         seconds = max(holder.patience_seconds for holder in running.values())
         rate = fetcher.rate_of(last.domain)
         while True:
-            before = last.received_bytes if rate else 0
+            received_bytes = partial(fetcher.connections.received_bytes, last.sender)
+            before = received_bytes() if rate else 0
             done, _ = await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-            if done or rate is None or last.received_bytes < before + FLOWING_BYTES:
+            if done or rate is None or received_bytes() < before + FLOWING_BYTES:
                 return done
             fetcher.speeds.waited(last.domain, began, self._holders.others_with_all, chunk)
-            if rate.has_answered_since(began + HEDGE_MOST_SECONDS) or self._holders.all()[:1] == [other]:
+            is_slower = fetcher.speeds.fastest_first([last.domain, other.domain])[0] == other.domain
+            if rate.is_overtaken(began + HEDGE_MOST_SECONDS) or (is_slower and self._holders.all()[:1] == [other]):
                 return done
             seconds = FLOWING_SECONDS
 
@@ -573,9 +584,8 @@ class VersionSource:
             if await holder.read(*place, memory[:size_bytes], hashes=with_hashes) != (list_bytes, size_bytes):
                 raise Corrupt("the answer has another length than was asked for")
             if rate is not None and question is not None:
-                rate.answered(question, size_bytes, now := fetcher.clock.monotonic())
-                if rate.is_queued(now - question.asked_at):
-                    fetcher.speeds.waited(holder.domain, question.asked_at, self._holders.others_with_all, chunk)
+                rate.answered(question, size_bytes, fetcher.clock.monotonic())
+                self._note_wait(holder, rate, question.asked_at, chunk)
             return bytes(memory[:list_bytes]), memory[list_bytes:size_bytes]
 
         try:

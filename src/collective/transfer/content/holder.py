@@ -84,9 +84,9 @@ class Holder:
         return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
 
     @property
-    def received_bytes(self) -> int:
-        """What this process got from the node that gave the last bytes, of all versions."""
-        return 0 if self._route is None else self.connections.received_bytes(self._route.node.address)
+    def sender(self) -> str:
+        """The address that gave the last bytes. Before the first ones the member: a read may wait for its ticket."""
+        return self._route.node.address if self._route is not None and self._route_of else self.domain
 
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
         """A connection over which this chunk can be asked for at once; the coordinator's only while the node that

@@ -16,6 +16,7 @@ from collective.core.sizes import KIB, MIB
 QUEUED_SECONDS = 0.15  # what is beyond: the line is busy while the next question is on its way
 FIRST_BYTES, LEAST_BYTES = MIB, 256 * KIB
 LONGEST_ROUND_TRIP_SECONDS = 0.5
+UNEVEN_FACTOR = 4  # connections share a full line unevenly: one answer takes so many times as long as another
 PAUSE_SECONDS = 60.0  # after it the round trip is measured anew: another path or network may have a longer one
 KEPT = 0.95  # of the limit, with each answer that speaks for less: a connection is slow at first
 
@@ -36,6 +37,7 @@ class LineRate:
         self._arrived_bytes = 0
         self._quickest_seconds = inf
         self._answered_asked_at = -inf
+        self._overtaken_before = -inf
         self._newest: Question | None = None  # until it is answered
 
     def asked(self, now: float) -> Question:
@@ -50,9 +52,9 @@ class LineRate:
         """Whether an answer that takes so long waits for the line."""
         return seconds > min(self._quickest_seconds + QUEUED_SECONDS / 2, LONGEST_ROUND_TRIP_SECONDS)
 
-    def has_answered_since(self, asked_at: float) -> bool:
-        """Whether a later question was answered."""
-        return self._answered_asked_at > asked_at
+    def is_overtaken(self, asked_at: float) -> bool:
+        """Whether a later question was answered so much sooner that the line cannot be the reason."""
+        return asked_at < self._overtaken_before
 
     def answered(self, question: Question, size_bytes: int, now: float) -> None:
         """After a lost packet many answers come at once, so bytes count as no faster than they were asked for."""
@@ -61,6 +63,7 @@ class LineRate:
         if question is self._newest:
             self._newest = None
         self._answered_asked_at = max(self._answered_asked_at, question.asked_at)
+        self._overtaken_before = max(self._overtaken_before, now - UNEVEN_FACTOR * seconds)
         self._quickest_seconds = min(seconds, self._quickest_seconds)
         bytes_per_second = (self._arrived_bytes - question.arrived_bytes) / max(seconds, question.asking_seconds, 1e-6)
         carried_bytes = int(bytes_per_second * (self._quickest_seconds + QUEUED_SECONDS))

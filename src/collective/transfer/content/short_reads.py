@@ -7,7 +7,7 @@ reader's memory. One timer serves all of them.
     verified bytes                       True
     an error, wrong bytes                False
     silence beyond its holder's usual    False, and the holder is asked last for a while
-    waiting behind other bytes           what comes; after HEDGE_MOST_SECONDS False
+    waiting behind other bytes           what comes; False once the queue has not moved for HEDGE_MOST_SECONDS
 
 After False the caller uses the ordinary way (`VersionSource.fill`), which asks again: other holders, other paths to
 them. It alone handles silence and failures, and raises their errors.
@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 from collective.core.errors import CollectiveError
 from collective.core.layout import SEGMENT_BYTES
 from collective.net.calls import OPEN_READ, READ
+from collective.net.data.connection import DataConnection
 from collective.net.data.requests import Call
 from collective.transfer.content.cached_version import CachedVersion
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
@@ -49,6 +50,7 @@ class _Read:
     done: asyncio.Future[bool]
     began: float
     shows: bool
+    queued_seconds: float = 0.0  # behind earlier short reads of its connection
 
     def arrived(self, head: bytes, body: memoryview) -> None:
         self.reads.under_way.pop(self, None)
@@ -127,12 +129,16 @@ class ShortReads:
 
     def _look(self) -> None:
         now, loop_now = self._now(), asyncio.get_running_loop().time()
+        oldest: dict[DataConnection, _Read] = {}
         for read in list(self.under_way):
             waited, holder = now - read.began, read.holder
+            if (head := oldest.setdefault(read.shown.connection, read)) is not read:
+                read.queued_seconds = waited
+            is_stuck = min(waited, now - head.began - head.queued_seconds) > HEDGE_MOST_SECONDS
             is_silent = min(waited, loop_now - read.shown.connection.heard_at) > holder.patience_seconds
             if is_silent and not read.done.done():
                 self._on_silence(holder)
-            if is_silent or read.done.done() or waited > HEDGE_MOST_SECONDS:
+            if is_silent or read.done.done() or is_stuck:
                 self._give_up(read)
         self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look) if self.under_way else None
 
