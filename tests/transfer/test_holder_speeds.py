@@ -114,3 +114,31 @@ async def test_when_a_late_distant_holder_is_overtaken(
     for peer in (server.domain, server.location.address):
         assert fetcher.connections.received_bytes(peer) > len(content)
     await fetcher.close()
+
+
+@pytest.mark.parametrize("is_sending", [True, False])
+async def test_a_bare_ticket_overtakes_first_bytes_only_if_none_arrive(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_sending: bool
+) -> None:
+    alice, bob = await world.node("alice"), await world.node("bob")
+    await world.put(alice, os.urandom(1000))
+    await copy(world, alice, bob)
+    fetcher, looks, answers = world.fetcher(), count(), asyncio.Event()
+
+    def received_bytes(peer: str) -> int:
+        if (look := next(looks)) == 10 and is_sending:
+            answers.set()
+        return is_sending * look * download.FLOWING_BYTES
+
+    async def open_version(domain: str, *version, with_content: bool):
+        ticket = world.ticket(alice if domain == alice.domain else bob)
+        if with_content:
+            await answers.wait()
+            ticket.sealed = bytes(1016)
+        return ticket
+
+    world.is_far, world.open, fetcher.connections.received_bytes = lambda domain: True, open_version, received_bytes
+    monkeypatch.setattr(download, "FLOWING_SECONDS", 0.001)
+    monkeypatch.setattr(Holder, "patience_seconds", 0.001)
+    assert (await fetcher.open(world.reference())).at_hand_bytes == 1000 * is_sending
+    await fetcher.close()

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from collective.catalog import VersionReference
 from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, room_for
@@ -76,6 +76,7 @@ class _Answer(NamedTuple):
 
 
 _Reading = asyncio.Task[tuple[_Answer, mmap.mmap]]
+_Call = TypeVar("_Call", _Reading, asyncio.Task[None])  # for bytes, or for a ticket
 
 
 @dataclass
@@ -245,7 +246,7 @@ class VersionSource:
 
     async def prepare(self) -> None:
         """Fetch the tickets of the two best holders of a version that is not in the disk cache; returns when one has
-        answered. Raises: Unreachable."""
+        answered, and no first bytes are arriving. Raises: Unreachable."""
         if self._cached is not None:
             self._cached.is_empty = True
         holders = self._holders.all()
@@ -253,13 +254,19 @@ class VersionSource:
             raise Unreachable(
                 "no member reports a copy of that version", "its copies are lost, or not reported yet", LOST_SECONDS
             )
-        best = self._get_ready(holders[0], with_content=not self._is_distant_film(holders[0]))
+        with_content, began = not self._is_distant_film(holders[0]), self._fetcher.clock.monotonic()
+        best = self._get_ready(holders[0], with_content=with_content)
         if len(holders) == 1:
             await best
             return
         tasks = [*map(self._fetcher.ask_in_background, (best, self._get_ready(holders[1], with_content=False)))]
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if not with_content or tasks[0].done() or (rate := self._fetcher.rate_of(holders[0].domain)) is None:
+            return
+        # a bare ticket is quicker, and the reader would ask again for the bytes that are on their way with the other
+        if await self._wait_or_hedge({tasks[0]: holders[0]}, holders[1], self._pages.chunk(0)):
+            self._note_wait(holders[0], rate, began, self._pages.chunk(0))
 
     def prepare_with(self, ahead: TicketAhead) -> None:
         """As `prepare`, without waiting. Most files are only looked at, so other holders are not asked yet."""
@@ -411,7 +418,7 @@ class VersionSource:
             done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
         return done
 
-    def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk) -> None:
+    def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk | None) -> None:
         """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""
         if rate.is_queued(self._fetcher.clock.monotonic() - began):
             self._fetcher.speeds.waited(holder.domain, began, self._holders.others_with_all, chunk)
@@ -522,8 +529,8 @@ class VersionSource:
         self._check_right()
         raise self._read_error(failures)
 
-    async def _wait_or_hedge(self, running: dict[_Reading, Holder], other: Holder, chunk: KnownChunk) -> set[_Reading]:
-        """The reads that have ended; none when it is time to ask the `other` too. On a full line that would bring all
+    async def _wait_or_hedge(self, running: dict[_Call, Holder], other: Holder, chunk: KnownChunk | None) -> set[_Call]:
+        """The calls that have ended; none when it is time to ask the `other` too. On a full line that would bring all
         bytes twice. So a distant holder is waited for while it sends, answers in order, and is not known as slower."""
         fetcher, began = self._fetcher, self._fetcher.clock.monotonic()
         *_, last = running.values()

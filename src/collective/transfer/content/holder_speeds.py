@@ -51,8 +51,10 @@ class HolderSpeeds:
             return domains
         return sorted(domains, key=lambda domain: -self._speeds.get(domain, 0.0))
 
-    def waited(self, domain: str, since: float, holders: Callable[[], Iterable[Holder]], chunk: KnownChunk) -> None:
-        """A read of a chunk has waited behind other bytes from this member. One of `holders` may be probed."""
+    def waited(
+        self, domain: str, since: float, holders: Callable[[], Iterable[Holder]], chunk: KnownChunk | None
+    ) -> None:
+        """A call has waited behind other bytes from this member. One of `holders` may be probed with the chunk."""
         now, sample = self._now(), self._samples.get(domain)
         if sample is None or since > sample.waited_until + GAP_SECONDS or self._is_probing:
             self._samples[domain] = _Sample(now, self._received_bytes(domain), now)
@@ -65,7 +67,7 @@ class HolderSpeeds:
                 return  # a connection was replaced, and its count is gone
             self._speeds[domain], self._measured_at[domain] = speed, now
             due = [one for one in holders() if now - self._measured_at.get(one.domain, -inf) > PROBE_AGAIN_SECONDS]
-            if due:
+            if due and chunk is not None:
                 self._is_probing, self._measured_at[due[0].domain] = True, now
                 self.tasks.start(self._probe(due[0], chunk, speed))
 
