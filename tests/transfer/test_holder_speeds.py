@@ -68,6 +68,22 @@ async def test_readers_follow_the_fastest_as_lines_change() -> None:
     assert await lines.read(PROBE_AGAIN_SECONDS) == "carol"
 
 
+async def test_a_holder_is_read_again_soon_after_a_dip() -> None:
+    lines = Lines(alice=20, carol=2)
+    await lines.read(20)
+    lines.mbit["alice"] = 1
+    assert await lines.read(5) == "carol"
+    lines.mbit["alice"] = 20
+    assert await lines.read(15) == "alice"
+
+
+async def test_a_holder_whose_probe_lost_is_probed_again_when_the_speed_halves() -> None:
+    lines = Lines(alice=20, carol=1)
+    await lines.read(20)
+    lines.mbit.update(alice=2, carol=20)
+    assert await lines.read(5) == "carol"
+
+
 async def test_a_line_that_keeps_up_causes_no_probe() -> None:
     lines = Lines(alice=10, carol=100)
     assert await lines.read(60, pause_seconds=1) == "alice"
@@ -103,7 +119,7 @@ async def test_when_a_late_distant_holder_is_overtaken(
         return await real_read(holder, *place, **options)
 
     world.is_far = lambda domain: True
-    monkeypatch.setattr(download, "FLOWING_SECONDS", 0.001)
+    monkeypatch.setattr(download, "LOOK_SECONDS", 0.001)
     monkeypatch.setattr(Holder, "read", read)
     monkeypatch.setattr(Holder, "patience_seconds", 0.001)
     monkeypatch.setattr(fetcher.connections, "received_bytes", received_bytes)
@@ -138,7 +154,7 @@ async def test_a_bare_ticket_overtakes_first_bytes_only_if_none_arrive(
         return ticket
 
     world.is_far, world.open, fetcher.connections.received_bytes = lambda domain: True, open_version, received_bytes
-    monkeypatch.setattr(download, "FLOWING_SECONDS", 0.001)
+    monkeypatch.setattr(download, "LOOK_SECONDS", 0.001)
     monkeypatch.setattr(Holder, "patience_seconds", 0.001)
     assert (await fetcher.open(world.reference())).at_hand_bytes == 1000 * is_sending
     await fetcher.close()

@@ -43,7 +43,7 @@ from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENT
 from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
-from collective.transfer.content.short_reads import ShortReads
+from collective.transfer.content.short_reads import LOOK_SECONDS, ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.version_holders import VersionHolders
@@ -535,18 +535,25 @@ class VersionSource:
         fetcher, began = self._fetcher, self._fetcher.clock.monotonic()
         *_, last = running.values()
         seconds = max(holder.patience_seconds for holder in running.values())
-        rate = fetcher.rate_of(last.domain)
+        if (rate := fetcher.rate_of(last.domain)) is None:
+            return (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]
+        sender, flowed_at = last.sender, float("-inf")
+        counted_bytes = fetcher.connections.received_bytes(sender)
         while True:
-            received_bytes = partial(fetcher.connections.received_bytes, last.sender)
-            before = received_bytes() if rate else 0
-            done, _ = await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-            if done or rate is None or received_bytes() < before + FLOWING_BYTES:
+            done, _ = await asyncio.wait(running, timeout=LOOK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                return done
+            now, received_bytes = fetcher.clock.monotonic(), fetcher.connections.received_bytes(sender)
+            if received_bytes >= counted_bytes + FLOWING_BYTES:
+                counted_bytes, flowed_at = received_bytes, now
+            if now < began + seconds:
+                continue
+            if now > flowed_at + FLOWING_SECONDS or rate.is_overtaken(began + HEDGE_MOST_SECONDS):
                 return done
             fetcher.speeds.waited(last.domain, began, self._holders.others_with_all, chunk)
             is_slower = fetcher.speeds.fastest_first([last.domain, other.domain])[0] == other.domain
-            if rate.is_overtaken(began + HEDGE_MOST_SECONDS) or (is_slower and self._holders.all()[:1] == [other]):
+            if is_slower and self._holders.all()[:1] == [other]:
                 return done
-            seconds = FLOWING_SECONDS
 
     def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
         """What a reader gets when all holders have failed."""

@@ -3,6 +3,8 @@
 1. While answers of a holder queue up, its line or the reader's is full, and what arrives is the holder's speed.
 2. Then another holder of that version is probed in the background, with about as much as arrives in a second.
 3. Readers ask the faster one from then on. If the reader's own line is the limit, the probe cannot win.
+4. When a speed has halved, probes are repeated soon, then ever more rarely: the last one may have met a full line, and
+   the holder may recover.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from collective.transfer.content.version_pages import KnownChunk
 
 SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
-PROBE_AGAIN_SECONDS = 300.0
+PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 5.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_PARTS = (8, 4, 2, 1)  # each round asks for one part in so many of that: TCP begins slowly
 MOST_PROBE_CALLS = 16  # of a round
@@ -41,6 +43,8 @@ class HolderSpeeds:
         self._received_bytes = received_bytes
         self._speeds: dict[str, float] = {}  # by member, in bytes per second
         self._measured_at: dict[str, float] = {}
+        self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
+        self._halved_at = -inf
         self._samples: dict[str, _Sample] = {}
         self._is_probing = False
         self.tasks = Tasks()
@@ -66,7 +70,11 @@ class HolderSpeeds:
             if speed <= 0:
                 return  # a connection was replaced, and its count is gone
             self._speeds[domain], self._measured_at[domain] = speed, now
-            due = [one for one in holders() if now - self._measured_at.get(one.domain, -inf) > PROBE_AGAIN_SECONDS]
+            self._peaks[domain] = max(speed, self._peaks.get(domain, 0.0))
+            if speed < self._peaks[domain] / 2:
+                self._peaks[domain], self._halved_at = speed, now
+            rest_seconds = min(max((now - self._halved_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
+            due = [one for one in holders() if now - self._measured_at.get(one.domain, -inf) > rest_seconds]
             if due and chunk is not None:
                 self._is_probing, self._measured_at[due[0].domain] = True, now
                 self.tasks.start(self._probe(due[0], chunk, speed))
