@@ -261,6 +261,7 @@ def test_what_lies_on_a_node_that_has_not_registered_yet_is_not_taken_for_lost(
         process.kill()
         process.wait(DEADLINE_SECONDS)
     alice.kill()
+    (alice.path / "node-02.folder").unlink()  # as on another machine: a disk of this one is read without its node
     alice.start()
     codes = {alice.run("get", f"/media/{name}", tmp_path / name).code for name in names}
     assert codes == {0, 3}, "some lie on the node that is there, the others are out of reach"
