@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from collective.chunks.read_cache import ReadCache
 from collective.core.address import parse_address
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
+from collective.core.disk_threads import unless_hung
 from collective.core.errors import Full, Misconfigured
 from collective.core.observe import Observer
 from collective.core.sizes import MIB, format_size
@@ -79,7 +79,7 @@ def promised_bytes(home: HomeFolder, reader: Reader, folder: Path) -> int:
         offered += node.capacity_bytes
         disk = noted_disk(home, parse_address(node.address).local_part)
         with contextlib.suppress(OSError):
-            if disk and os.stat(disk).st_dev == device:
+            if disk and unless_hung(Path(disk), Path(disk).stat).st_dev == device:
                 beside += node.capacity_bytes
     held = sum(totals.held_bytes for totals in copy_totals(reader, "domain", domain=reader.own_domain).values())
     return max(0, beside - held * beside // offered) if beside else 0

@@ -77,7 +77,8 @@ class LocalNodes:
 
     def _note(self, request: control_pb2.RegisterNodeRequest) -> None:
         node, folder = parse_address(request.federated_address).local_part, Path(request.storage_path)
-        if request.folder_id.startswith(BOOT_ID.read_bytes().strip()) and request.folder_id == folder_id(folder):
+        is_this_machine = request.folder_id.startswith(BOOT_ID.read_bytes().strip())
+        if is_this_machine and request.folder_id == unless_hung(folder, partial(folder_id, folder)):
             note_limits(self._home, node, limits_reads=request.limits_reads)
             note_disk(self._home, node, folder)
         elif not (self._home.path / f"{node}.disk").exists():  # else the node keeps its note itself
