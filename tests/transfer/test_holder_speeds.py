@@ -26,7 +26,8 @@ class Lines:
 
     def __init__(self, **mbit: float) -> None:
         self.mbit, self.now, self.sent = mbit, 0.0, Counter()
-        self.speeds = HolderSpeeds(lambda: self.now, self.sent.__getitem__)
+        self.winners = []
+        self.speeds = HolderSpeeds(lambda: self.now, self.sent.__getitem__, self.winners.append)
         self.holders = [self._holder(name) for name in mbit]
 
     def _holder(self, name: str) -> Mock:
@@ -82,6 +83,14 @@ async def test_a_holder_whose_probe_lost_is_probed_again_when_the_speed_halves()
     await lines.read(20)
     lines.mbit.update(alice=2, carol=20)
     assert await lines.read(5) == "carol"
+
+
+async def test_readers_return_soon_after_a_dip() -> None:
+    lines = Lines(alice=0.5, carol=2)
+    assert await lines.read(3) == "carol"
+    lines.mbit["alice"] = 10
+    assert await lines.read(5) == "alice"
+    assert lines.winners == ["carol", "alice"]
 
 
 async def test_a_line_that_keeps_up_causes_no_probe() -> None:

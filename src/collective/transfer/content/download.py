@@ -101,7 +101,7 @@ class Fetcher:
 
     def __post_init__(self) -> None:
         self.absences = Absences(self.clock)
-        self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes)
+        self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes, self.end_back_off)
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
         self._asking: deque[asyncio.Task[None]] = deque()
@@ -135,6 +135,10 @@ class Fetcher:
         """Ask this member last for a while, because of `reason`."""
         self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
         self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
+
+    def end_back_off(self, domain: str) -> None:
+        """This member has proved faster than the one that was asked instead."""
+        self.backed_off.pop(domain, None)
 
     def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None = None) -> None:
         """A call to a holder failed, or its bytes of `chunk` did not verify."""
@@ -521,7 +525,7 @@ class VersionSource:
                         failed(holder, error)
                         continue
                     if holder.domain in hedged and running:  # the other one may be far slower
-                        self._fetcher.backed_off.pop(holder.domain, None)
+                        self._fetcher.end_back_off(holder.domain)
                     return None
         finally:
             for task in running:

@@ -22,7 +22,7 @@ from collective.transfer.content.version_pages import KnownChunk
 
 SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
-PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 5.0, 300.0
+PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 2.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_PARTS = (8, 4, 2, 1)  # each round asks for one part in so many of that: TCP begins slowly
 MOST_PROBE_CALLS = 16  # of a round
@@ -36,15 +36,19 @@ class _Sample(NamedTuple):
 
 
 class HolderSpeeds:
-    """Of one process. `received_bytes` counts what has come from a member. Its owner cancels the `tasks`."""
+    """Of one process. `received_bytes` counts what has come from a member; `on_faster` gets one whose probe won. Its
+    owner cancels the `tasks`."""
 
-    def __init__(self, now: Callable[[], float], received_bytes: Callable[[str], int]) -> None:
+    def __init__(
+        self, now: Callable[[], float], received_bytes: Callable[[str], int], on_faster: Callable[[str], object]
+    ) -> None:
         self._now = now
+        self._on_faster = on_faster
         self._received_bytes = received_bytes
         self._speeds: dict[str, float] = {}  # by member, in bytes per second
         self._measured_at: dict[str, float] = {}
         self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
-        self._halved_at = -inf
+        self._changed_at = -inf  # when a speed halved or a probe won: the cause may be over soon
         self._samples: dict[str, _Sample] = {}
         self._is_probing = False
         self.tasks = Tasks()
@@ -72,8 +76,8 @@ class HolderSpeeds:
             self._speeds[domain], self._measured_at[domain] = speed, now
             self._peaks[domain] = max(speed, self._peaks.get(domain, 0.0))
             if speed < self._peaks[domain] / 2:
-                self._peaks[domain], self._halved_at = speed, now
-            rest_seconds = min(max((now - self._halved_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
+                self._peaks[domain], self._changed_at = speed, now
+            rest_seconds = min(max((now - self._changed_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
             due = [one for one in holders() if now - self._measured_at.get(one.domain, -inf) > rest_seconds]
             if due and chunk is not None:
                 self._is_probing, self._measured_at[due[0].domain] = True, now
@@ -90,6 +94,9 @@ class HolderSpeeds:
                     if seconds > PROBE_SECONDS and part != PROBE_PARTS[0]:
                         break
                 self._speeds[holder.domain] = size_bytes / seconds / MARGIN
+                if self._speeds[holder.domain] > to_beat:
+                    self._changed_at = self._now()
+                    self._on_faster(holder.domain)
         finally:
             self._is_probing = False
 
