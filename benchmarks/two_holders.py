@@ -24,7 +24,7 @@ from support.networks import Line, Network
 
 from collective.core.layout import CHUNK_SIZE_BYTES
 
-CASES = ("10,50,0", "50,10,0", "20,20,0", "3,3,0", "50,50,20", "50,50,4")
+CASES = ("10,50,0", "50,10,0", "3,3,0", "50,50,4", "50,50,1")
 
 
 @contextmanager
