@@ -17,7 +17,6 @@ class ChunkLocator:
 
     def __init__(self, nodes: NodeDirectory) -> None:
         self._nodes = nodes
-        self._ranks: dict[str, float] = {}  # by name: when it failed, or minus when it had a chunk
 
     async def locate(self, chunks: Iterable[ChunkReference]) -> dict[bytes | None, NodeRecord]:
         """By chunk id, as far as that is found in time. An only node is not asked."""
@@ -26,17 +25,16 @@ class ChunkLocator:
             return {chunk.id: nodes[0] for chunk in chunks}
         left = {chunk.id: encrypted_size(chunk.size_bytes) for chunk in chunks if chunk.id}
         found: dict[bytes | None, NodeRecord] = {}
-        answering = {node.address.local_part: node for node in nodes if not node.is_reported_silent}
-        for name in sorted(answering, key=lambda name: self._ranks.get(name, 0.0)):
-            if not left:
+        for node in self._nodes.likeliest_first():
+            if not left or node.is_reported_silent:
                 break
             try:
                 async with asyncio.timeout_at(now + ANSWER_SECONDS):
-                    for id_ in await self._nodes.present_on(answering[name], b"", [*left.items()]):
-                        found[id_], self._ranks[name] = answering[name], -now
+                    for id_ in await self._nodes.present_on(node, b"", [*left.items()]):
+                        found[id_], node.search_rank = node, -now
                         del left[id_]
             except (CollectiveError, TimeoutError) as error:
-                self._ranks[name] = now
+                node.search_rank = now
                 if isinstance(error, TimeoutError):
                     break
         return found

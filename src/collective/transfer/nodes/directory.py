@@ -62,6 +62,7 @@ class NodeRecord:
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     instance_id: bytes | None = None  # in its last status
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
+    search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -149,7 +150,6 @@ class NodeDirectory:
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
         self._unwritable_since = math.inf
-        self._last_holder: NodeRecord | None = None  # of the chunks that were looked for
         self._refused_bytes = 0  # what did not fit last
         self._refreshing: asyncio.Task[None] | None = None
         self.policy_epoch = 0  # of the tickets that nodes still take
@@ -313,12 +313,12 @@ class NodeDirectory:
 
         Raises: Unreachable when something is on none that answers, and one does not answer.
         """
-        return await self._holding_among(self._likeliest_first(), store_id, chunks)
+        return await self._holding_among(self.likeliest_first(), store_id, chunks)
 
     async def holding_in_reach(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
         """As `holding`, without the nodes that are known to be unreachable, unless all are. For callers that store or
         fetch again what is left out."""
-        nodes = [node for node in self._likeliest_first() if not node.is_unreachable]
+        nodes = [node for node in self.likeliest_first() if not node.is_unreachable]
         return await self._holding_among(nodes or self.all(), store_id, chunks)
 
     async def _holding_among(
@@ -331,7 +331,7 @@ class NodeDirectory:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))
                 if there:
-                    self._last_holder = node
+                    node.search_rank = -asyncio.get_running_loop().time()
             except Unreachable as error:
                 silent.append((node, error.bare()))
         if silent and len(found) < len({id_ for id_, _ in chunks}):
@@ -340,9 +340,9 @@ class NodeDirectory:
             raise silent.pop()[1]
         return found
 
-    def _likeliest_first(self) -> list[NodeRecord]:
+    def likeliest_first(self) -> list[NodeRecord]:
         """The order in which to look for chunks: files that follow each other mostly lie on one node."""
-        return sorted(self.all(), key=lambda node: (node.is_reported_silent, node is not self._last_holder))
+        return sorted(self.all(), key=lambda node: (node.is_reported_silent, node.search_rank))
 
     async def present_on(
         self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]], *, check: bool = False
@@ -363,7 +363,7 @@ class NodeDirectory:
         nothing."""
         theirs: set[bytes] = set()
         others: set[bytes] = set()
-        for node in self._likeliest_first():
+        for node in self.likeliest_first():
             if node.is_unreachable:
                 continue
             for ids in by_count([id_ for id_ in chunk_ids if id_ not in theirs], HAS_PER_CALL):
