@@ -105,19 +105,7 @@ class CoordinatorServices:
         call it."""
         context, writing, inbound, commands = self.context, self.writing, self.inbound, self.commands
         catalog, address, own = context.catalog, context.own.address, context.own.member_domain
-        federation = FederationService(
-            catalog=context.catalog,
-            nodes=context.nodes,
-            tickets=context.tickets,
-            signing_certificate=context.home_keys.keys.signing_certificate,
-            renew=lambda certificate: next_certificate(context.home.identity, certificate, context.clock.wall()),
-            credentials=context.home_keys.coordinator,
-            endpoints=context.endpoints,
-            relay=self.storage.relay,
-            reached_at=self.inbound.reached_at,
-            has_compared=self.storage.chunk_repair.has_compared,
-            on_registration=self.local_nodes.registered,
-        )
+        federation = self._federation_service()
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(
             catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
@@ -183,6 +171,22 @@ class CoordinatorServices:
                 return ""
 
         return audited(handlers, self.audit, own, path_of)
+
+    def _federation_service(self) -> FederationService:
+        context = self.context
+        return FederationService(
+            catalog=context.catalog,
+            nodes=context.nodes,
+            tickets=context.tickets,
+            signing_certificate=context.home_keys.keys.signing_certificate,
+            renew=lambda certificate: next_certificate(context.home.identity, certificate, context.clock.wall()),
+            credentials=context.home_keys.coordinator,
+            endpoints=context.endpoints,
+            relay=self.storage.relay,
+            reached_at=self.inbound.reached_at,
+            has_compared=self.storage.chunk_repair.has_compared,
+            on_registration=self.local_nodes.registered,
+        )
 
     def data_handlers(
         self, handlers: Mapping[str, Handler], counts: Counter[tuple[str, str]]
