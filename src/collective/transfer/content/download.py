@@ -425,7 +425,7 @@ class VersionSource:
     def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk | None) -> None:
         """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""
         if rate.is_queued(self._fetcher.clock.monotonic() - began):
-            self._fetcher.speeds.waited(holder.domain, began, self._holders.others_with_all, chunk)
+            self._fetcher.speeds.waited(holder.domain, began, self._holders.other_whole_copies, chunk)
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
@@ -492,7 +492,7 @@ class VersionSource:
         running: dict[_Reading, Holder] = {}
         failures: dict[str, CollectiveError] = {}  # by member
         are_silent = False  # those that are running
-        hedged: set[str] = set()  # members that were
+        hedged: set[str] = set()  # members that were silent during this read
 
         def failed(holder: Holder, error: CollectiveError) -> None:
             failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
@@ -554,7 +554,7 @@ class VersionSource:
                 continue
             if now > flowed_at + FLOWING_SECONDS or rate.is_overtaken(began + HEDGE_MOST_SECONDS):
                 return done
-            fetcher.speeds.waited(last.domain, began, self._holders.others_with_all, chunk)
+            fetcher.speeds.waited(last.domain, began, self._holders.other_whole_copies, chunk)
             is_slower = fetcher.speeds.fastest_first([last.domain, other.domain])[0] == other.domain
             if is_slower and self._holders.all()[:1] == [other]:
                 return done

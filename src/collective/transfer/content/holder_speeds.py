@@ -24,7 +24,7 @@ SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
 PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 2.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
-PROBE_PARTS = (8, 4, 2, 1)  # each round asks for one part in so many of that: TCP begins slowly
+PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
 MOST_PROBE_CALLS = 16  # of a round
 MARGIN = 1.2  # a probe has to be so many times as fast
 

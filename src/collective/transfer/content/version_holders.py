@@ -55,7 +55,7 @@ class VersionHolders:
         self._ordered_at, self._best = now, ordered[0].domain if ordered else ""
         return ordered
 
-    def others_with_all(self) -> list[Holder]:
+    def other_whole_copies(self) -> list[Holder]:
         """Other homes with a whole copy."""
         whole = self._fetcher.reader.holders(*self._version)
         return [self.of(domain) for domain in whole if domain != self._fetcher.own_domain]
