@@ -72,7 +72,9 @@ class Home:
             name: inode_numbers.lease_numbers(catalog.writer, self.store, f"{name}.media.collective", 1).start
             for name in MEMBERS
         }
-        nodes: Any = SimpleNamespace(all=list, locations_to_read=list, all_read_many_layouts=lambda: False)
+        nodes: Any = SimpleNamespace(
+            all=list, likeliest_first=list, locations_to_read=list, all_read_many_layouts=lambda: False
+        )
         tickets = TicketIssuer(self.alice.domain, generate_signing_key(), SYSTEM)
         unused: Any = None
         copies = ReplicaReceiver(catalog, nodes, tickets, lambda: 0)
