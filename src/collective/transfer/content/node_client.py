@@ -17,7 +17,7 @@ from typing import TypeVar
 from collective.core.address import parse_address
 from collective.core.backoff import Backoff
 from collective.core.batching import Batcher
-from collective.core.errors import CollectiveError, Full, Unreachable
+from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.core.tasks import run_all
 from collective.net.calls import PRESENT
@@ -36,6 +36,7 @@ INDEX_SECONDS = 2.0  # for one of several nodes to answer from memory …
 DISK_SECONDS = 30.0  # … and from its disk: twice what that takes to spin up
 IDS_PER_QUESTION = 512
 WRITES_AT_ONCE = 2  # of one caller: one is on the line while the disk syncs the other
+NODE_FAILURES = (Unreachable, Misconfigured)  # the second is an error of its disk
 _Answer = TypeVar("_Answer")
 
 
@@ -74,6 +75,7 @@ class NodeClient:
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
         self.write_order = self._nodes
         self.used_at: dict[_Node, float] = {}  # when each node last took a chunk, or had one
+        self._batches_used_at = self.used_at  # shared with the clients for contents, as the batches are
         self._small = Batcher[tuple[bytes, memoryview], set[bytes]](lambda chunks: self.send_many(dict(chunks)))
 
     def for_content(self) -> NodeClient:
@@ -112,7 +114,7 @@ class NodeClient:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(node.skipped_until if held else None):
                         held[node] = await node.present(chunks, check=check)
-            except Unreachable as error:
+            except NODE_FAILURES as error:
                 failure = failure or error.bare()
         if chunks and not held:
             raise failure or _no_node()
@@ -130,7 +132,10 @@ class NodeClient:
         """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Small chunks of
         concurrent callers go together. Raises: Full (no node has room), Unreachable and others."""
         if len(encrypted) <= SMALL_BYTES and self.write_order[:1] == self._nodes[:1]:
-            return id_ in await self._small.submit((id_, encrypted))
+            began = asyncio.get_running_loop().time()
+            sent = await self._small.submit((id_, encrypted))
+            self.used_at |= {node: at for node, at in self._batches_used_at.items() if at >= began}
+            return id_ in sent
         return bool(await self.send_many({id_: encrypted}))
 
     async def send_many(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
@@ -160,7 +165,7 @@ class NodeClient:
                 there = await node.write(left, is_prompt=is_prompt)
                 self.used_at[node] = began
                 return sent | (left.keys() - there)
-            except (Full, Unreachable) as error:
+            except (Full, Unreachable, Misconfigured) as error:
                 if isinstance(error, Full) or not isinstance(reasons[0], Full):
                     reasons = [error.bare()]
                 is_full = isinstance(error, Full)
@@ -244,7 +249,7 @@ class _Node:
 
     async def _call_once(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
         """Raises: Unreachable, after which the node is skipped."""
-        with contextlib.suppress(Unreachable, TimeoutError):
+        with contextlib.suppress(*NODE_FAILURES, TimeoutError):
             async with asyncio.timeout(INDEX_SECONDS):
                 opened = await self._open()
             return await ask(*opened)
