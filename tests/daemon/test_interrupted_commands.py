@@ -21,6 +21,7 @@ from collective.daemon.commands import put
 from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
+from collective.daemon.commands.source_removal import SourceRemoval
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.mount import uploads
 from collective.daemon.mount.uploads import Uploader
@@ -64,6 +65,29 @@ async def test_a_mount_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None
         await uploader.close()
         await node.stop()
     assert (stored.content.size_bytes, node.policy.policy_epoch) == (CHUNK, 3)
+
+
+async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: Path) -> None:
+    parts, result, source = Parts(), put.PutResult(), tmp_path / "poster"
+    nodes = [RunningNode(parts, "alice", tmp_path / name, name) for name in ("node-01", "node-02")]
+    for node in nodes:
+        await node.start()
+    source.write_bytes(b"x" * 10_000)
+
+    async def answer(method: str, request: Message, *unused: object) -> Message:
+        if isinstance(request, control_pb2.BeginUploadRequest):
+            return voided_twice(nodes[0], request.size_bytes)
+        await nodes.pop(0).stop()
+        return control_pb2.CommitReply()
+
+    side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
+    control, removal = CoordinatorCalls(answer, Mock()), SourceRemoval(result.left_out)
+    moving = put._Put(control, side, Mock(readable=False), "", result, Progress(0, Mock()), removal, 0)
+    try:
+        await moving.run(list(read_tree(source, b"/media/poster", result.left_out, result.failures)), None)
+    finally:
+        await nodes[0].stop()
+    assert (removal.kept, source.exists()) == (1, True)
 
 
 async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:

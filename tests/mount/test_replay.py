@@ -15,6 +15,7 @@ from replay_world import (
     ALICE,
     MODE,
     ROOT,
+    Mount,
     World,
     answered_on_a_full_disk,
     changes,
@@ -430,6 +431,69 @@ async def test_a_content_whose_chunks_are_gone_is_uploaded_once_more(world: Worl
         assert mount.replay.trouble == ""
         assert list(mount.replay.unsent()) == []
         assert mount.journal.unsettled_count == 0
+
+
+def lose_uploads(mount: Mount, count: int = 1) -> list[bytes]:
+    """The node dies with the next contents that are submitted, and takes no uploads then; their version ids."""
+    lost: list[bytes] = []
+
+    def never(staged: submit_pb2.StagedOperation) -> bool:
+        version = staged.layout.version_id
+        if version and version not in lost and len(lost) < count:
+            lost.append(version)
+            mount.committer.upload_failure = Unreachable("the node is away")
+        if version in lost and not staged.content_discarded:
+            raise Conflict("1 chunk is not on this home's nodes any more")
+        return False
+
+    mount.committer.never = never
+    return lost
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_only_its_own_rename_waits_for_a_content_whose_node_died(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
+    """Also when the next node dies too, and when the mount that uploaded it has ended."""
+    monkeypatch.setattr(file_flushes, "FIRST_PAUSE_SECONDS", 0.001)
+
+    async def outlast(mount: Mount) -> None:
+        lost = lose_uploads(mount, 2)
+        for count in (1, 2):
+            mount.committer.submit_failure = mount.committer.upload_failure = None
+            await until(lambda count=count: len(lost) == count and b"moved" in world.listing())
+            assert world.read(b"paper") == b"old"
+        mount.committer.upload_failure = None
+        await mount.replay.wait()
+        assert (mount.replay.trouble, mount.journal.unsettled_count) == ("", 0)
+
+    async with mounted(world) as mount:
+        paper, other = await mount.put(b"paper", b"old"), await mount.put(b"other", b"other")
+        await mount.replay.wait()
+        mount.committer.submit_failure = Unreachable("not yet")
+        mount.rename(await mount.put(b"new", b"x" * 10_000), b"new", b"paper", paper)
+        mount.rename(other, b"other", b"moved")
+        await until(lambda: mount.replay._contents._journalled)
+        if not is_restarted:
+            await outlast(mount)
+    if is_restarted:
+        async with mounted(world) as again:
+            await outlast(again)
+    assert world.listing() == {b"paper": b"x" * 10_000, b"moved": b"other"}
+
+
+async def test_a_removed_file_does_not_wait_for_its_dead_node(world: World) -> None:
+    async with mounted(world) as mount:
+        mount.committer.submit_failure = Unreachable("not yet")
+        number = await mount.put(b"large", b"x" * 10_000)
+        await until(lambda: mount.replay._contents._journalled)
+        mount.unlink(number, b"large")
+        mount.replay.forget(world.ino(number))
+        lose_uploads(mount)
+        mount.committer.submit_failure = None
+        await mount.replay.wait()
+        assert changes(mount.committer) == ["create", "set_content", "unlink"]
+        assert (mount.replay.trouble, mount.journal.unsettled_count) == ("", 0)
 
 
 async def _note(tries: list[str], place: str) -> None:

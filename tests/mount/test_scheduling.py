@@ -39,7 +39,7 @@ def test_the_laws_of_the_order(seed: int, limit: int) -> None:
     order: list[int] = []
     waiting = list(made)
     while waiting or unready or schedule.takeable_count or batch:
-        step = random.choice(["add", "ready", "take", "finish"])
+        step = random.choice(["add", "ready", "take", "finish", "put back"])
         if step == "add" and waiting:
             keys, ready = waiting.pop(0)
             ticket = schedule.add(keys, ready=ready)
@@ -56,6 +56,11 @@ def test_the_laws_of_the_order(seed: int, limit: int) -> None:
             assert set(batch) <= set(free)
             assert len(batch) == min(limit, len(free)), "whatever may go is taken"
             order += batch
+        elif step == "put back" and batch and random.random() < 0.5:
+            unready.append(random.choice(batch))
+            for ticket in schedule.put_back(unready[-1]):
+                batch.remove(ticket)
+                order.remove(ticket)
         elif step == "finish":
             schedule.finish(batch)
             batch = []

@@ -69,7 +69,8 @@ async def test_no_file_is_committed_with_a_chunk_whose_deletion_broke_off(owner:
     staged.operation.create.content.CopyFrom(content)
     owner.release()
     owner.deletion.need_room()
-    owner.disk.delete_chunks = owner.member.submit.present = AsyncMock(side_effect=Unreachable("the node is away"))
+    owner.disk.delete_chunks = AsyncMock(side_effect=Unreachable("the node is away"))
+    owner.member.submit.present, staged.content_discarded = AsyncMock(return_value=()), True
     with pytest.raises(Unreachable):
         await owner.deletion.sweep()
     with pytest.raises(Conflict, match="not on this home's nodes"):

@@ -216,7 +216,7 @@ async def test_room_is_needed_for_what_no_node_has(two_nodes: dict[str, MemoryNo
 
 
 async def test_a_coordinator_that_has_just_started_does_not_call_chunks_gone(
-    two_nodes: dict[str, MemoryNode], tmp_path: Path
+    two_nodes: dict[str, MemoryNode], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is on none of the nodes it knows may be on one that has not registered yet."""
     federation = TestFederation(tmp_path)
@@ -226,9 +226,17 @@ async def test_a_coordinator_that_has_just_started_does_not_call_chunks_gone(
     own.nodes.extend(feed_pb2.NodeCard(address=f"{name}@alice.media.collective") for name in two_nodes)
     catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), card=own)])
     two_nodes["node-01"].chunks[b"a"] = 1
-    for known in ({}, {"node-01": two_nodes["node-01"]}):
-        with pytest.raises(Unreachable, match="has not registered since"):
-            await holding_lately(catalog.reader, directory_of(known), b"store", [(b"a", 1), (b"b", 1)])
+    two_nodes["node-02"].chunks[b"c"] = 1
+    known = {"node-01": two_nodes["node-01"]}
+    starting = directory_of(known)
+    known |= two_nodes
+    late = control_pb2.RegisterNodeRequest(
+        federated_address="node-02@alice.media.collective", endpoints=[endpoint("127.0.0.1:8003")]
+    )
+    asyncio.get_running_loop().call_soon(starting.register, late)
+    assert set(await holding_lately(catalog.reader, starting, b"store", [(b"a", 1), (b"c", 1)])) == {b"a", b"c"}
+    monkeypatch.setattr("collective.transfer.nodes.directory.REGISTER_SECONDS", 0)
+    assert await holding_lately(catalog.reader, directory_of({}), b"store", [(b"a", 1)]) == {}
     assert set(await holding_lately(catalog.reader, directory_of(known), b"store", [(b"a", 1)])) == {b"a"}
     found = await holding_lately(catalog.reader, directory_of(two_nodes), b"store", [(b"a", 1), (b"b", 1)])
     assert set(found) == {b"a"}

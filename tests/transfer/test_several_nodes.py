@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from simulation.loop import VirtualLoop
 from transfer.test_nodes import MemoryNode, directory_of
 
-from collective.core.errors import Unreachable
+from collective.core.errors import Misconfigured, Unreachable
+from collective.core.layout import ChunkReference, encode_page
 from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
 from collective.transfer.content.upload import ChunkSink, Uploaded, upload_whole
+from collective.transfer.nodes.directory import CALL_TIMEOUT_SECONDS
+from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.wire import feed_pb2, lane_pb2
 
 CHUNK = memoryview(bytes(10))
@@ -25,6 +30,7 @@ class SlowNode(MemoryNode):
     def __init__(self) -> None:
         super().__init__(100)
         self.seconds = self.disk_seconds = 0.0
+        self.is_disk_broken = False
         self.calls: list[int] = []
 
     async def call(self, method: int, head: bytes, body: Any = b"", **settings: Any) -> DataReply:
@@ -34,6 +40,8 @@ class SlowNode(MemoryNode):
         await asyncio.sleep(min(seconds, settings["timeout_seconds"]))
         if seconds > settings["timeout_seconds"]:
             raise Unreachable("it is late")
+        if self.is_disk_broken and (is_check or method in (lane_pb2.LANE_WRITE, lane_pb2.LANE_NODE_STATUS)):
+            raise Misconfigured("the disk fails")
         return await super().call(method, head, body)
 
 
@@ -98,6 +106,64 @@ async def test_a_file_is_whole_without_the_node_that_died_in_its_middle(home: Ho
 
     await upload_whole(home.client, send)
     assert home.nodes[1].chunks.keys() == {b"a", b"b"}
+
+
+@in_a_home
+async def test_a_file_of_small_chunks_is_whole_without_the_disk_that_broke_in_its_middle(home: Home) -> None:
+    """Its node lives on, and lists the first chunk."""
+
+    async def send(client: ChunkSink) -> Uploaded:
+        await client.send(b"a", CHUNK)
+        home.nodes[0].is_disk_broken = True
+        await client.send(b"b", CHUNK)
+        return Uploaded(feed_pb2.Layout(), [], [], 0)
+
+    await upload_whole(home.client, send)
+    assert home.nodes[1].chunks.keys() == {b"a", b"b"}
+    for node in home.nodes:
+        node.is_disk_broken = True
+    with pytest.raises(Misconfigured, match="the disk fails"):
+        await home.client.send(b"c", CHUNK)
+
+
+@in_a_home
+async def test_commits_count_no_failed_node_and_wait_once_for_a_suspended_one(home: Home) -> None:
+    chunks = [(b"a", 1), (b"b", 1), (b"c", 1)]
+    for node, chunk in zip(home.nodes, chunks, strict=False):
+        node.chunks.update([chunk])
+    home.nodes[1].is_disk_broken = True
+    await home.directory.refresh()
+    home.nodes[0].seconds = 1000
+    async with asyncio.timeout(CALL_TIMEOUT_SECONDS + 1):
+        for _ in range(100):
+            assert list(await home.directory.holding_now(b"", chunks)) == [b"c"]
+    home.nodes[0].seconds = 0
+    await home.directory.refresh()
+    assert sorted(await home.directory.holding_now(b"", chunks)) == [b"a", b"c"]
+
+
+@in_a_home
+async def test_a_broken_chunk_is_stated_as_lost_and_repaired_beside_a_dead_node(home: Home) -> None:
+    id_, version = b"c" * 32, (b"store", b"version")
+
+    async def bring(version: object, pages: object, lacking: Any, store: Any) -> AsyncIterator[None]:
+        yield await store(lacking[0][0], CHUNK)
+
+    home.nodes[0].silent = True
+    await home.directory.refresh()
+    home.directory.all()[1].missing = frozenset([id_])
+    catalog = Mock(own_domain="alice", change=AsyncMock())
+    catalog.reader.holders.return_value = ["alice"]
+    catalog.reader.layout.return_value.pages = [b"name"]
+    catalog.reader.page.return_value = encode_page([ChunkReference(id_, 10)])
+    repair = ChunkRepair(catalog, home.directory, Mock(upload=lambda *_: (b"", b"")), Mock(bring=bring))
+    with patch("collective.transfer.replicas.chunk_repair.holdings") as holdings:
+        holdings.versions_with_chunks.return_value, holdings.all_lost_here.return_value = {id_: {version}}, {version}
+        await repair._state_losses()
+    catalog.change.assert_awaited_once_with(holdings.lose, [version])
+    async with AsyncExitStack() as needing:
+        await repair.fetch(version, needing)
+    assert any(id_ in node.chunks for node in home.nodes[1:])
 
 
 @in_a_home

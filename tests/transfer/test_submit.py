@@ -140,6 +140,22 @@ async def test_a_content_is_committed_only_while_its_chunks_are_there(members: W
     assert words(await alice.submit.submit(store.feed_id, [staged], compare_and_set=False)) == ["APPLIED"]
 
 
+@pytest.mark.parametrize("owner", ["alice", "bob"])
+async def test_a_node_that_is_away_stops_no_repeated_or_discarded_content(members: World, owner: str) -> None:
+    alice, owning = members.members["alice"], members.members[owner]
+    store = datastores.create_datastore(owning.catalog.writer, b"/shared", 0, 0, {})
+    datastores.grant(owning.catalog.writer, b"/shared", [feed_pb2.READ, feed_pb2.WRITE], "alice@media.collective")
+    members.flow()
+    repeated, discarded = [await _of_one_chunk(alice, store, name) for name in (b"repeated", b"discarded")]
+    discarded.content_discarded = True
+    discarded.layout.version_id = discarded.operation.create.content.version_id = b"w" * 16
+    discarded.layout.layout_hash = compute_layout_hash(discarded.layout)
+    members.away.add("bob")
+    taken = words(await alice.submit.submit(store.feed_id, [repeated], compare_and_set=False))
+    alice.gone.add(CHUNK)
+    assert words(await alice.submit.submit(store.feed_id, [repeated, discarded], compare_and_set=False)) == taken * 2
+
+
 async def test_pages_are_the_ones_the_layout_names(alice: WritingMember, media: DataStore) -> None:
     """Another page, another size, another hash: nothing of it reaches the feed."""
     good, *bad = [await _of_one_chunk(alice, media, b"%d" % number) for number in range(8)]

@@ -67,9 +67,14 @@ class StagedOperation(_message.Message):
     PAGES_FIELD_NUMBER: _builtins.int
     KEY_PAGES_FIELD_NUMBER: _builtins.int
     PROMISED_FIELD_NUMBER: _builtins.int
+    CONTENT_DISCARDED_FIELD_NUMBER: _builtins.int
     promised: _builtins.bool
     """The owner keeps the name that it makes for it, or has committed it: what else the writer's home still shows there
     is gone. For that home alone.
+    """
+    content_discarded: _builtins.bool
+    """The mount cannot upload the content again, since its file was removed: the mount's coordinator takes the change
+    although no node that answers has the chunks. For the writer's home alone.
     """
     @_builtins.property
     def operation(self) -> _feed_pb2.TreeOperation:
@@ -93,10 +98,11 @@ class StagedOperation(_message.Message):
         pages: _abc.Iterable[_builtins.bytes] | None = ...,
         key_pages: _abc.Iterable[_builtins.bytes] | None = ...,
         promised: _builtins.bool = ...,
+        content_discarded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["layout", b"layout", "operation", b"operation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_pages", b"key_pages", "layout", b"layout", "operation", b"operation", "pages", b"pages", "promised", b"promised"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_discarded", b"content_discarded", "key_pages", b"key_pages", "layout", b"layout", "operation", b"operation", "pages", b"pages", "promised", b"promised"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

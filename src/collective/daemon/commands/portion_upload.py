@@ -11,14 +11,23 @@ from pathlib import Path
 
 from collective.catalog import Reader
 from collective.chunks import newest_format_in
-from collective.core.errors import CollectiveError, Full, Misconfigured
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
+from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.timestamps import storable_ns
 from collective.daemon.commands.local_tree import LocalFile
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.library_client import ReadSide
 from collective.daemon.runtime import first_error
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.upload import Uploaded, encrypt_small_file, missing_bytes, upload_file, upload_whole
+from collective.transfer.content.small_chunks import Chunk
+from collective.transfer.content.upload import (
+    TICKETS_TRIED,
+    Uploaded,
+    encrypt_small_file,
+    missing_bytes,
+    upload_file,
+    upload_whole,
+)
 from collective.wire import control_pb2
 
 ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds to their sum
@@ -80,6 +89,23 @@ async def open_upload(
     plan = UploadPlan.of(begin)
     async with aclosing(NodeClient(plan, side.dial)) as client:
         yield PortionUpload(plan, client, begin.key_name, side.reader, owner)
+
+
+async def nodes_have(
+    control: CoordinatorCalls, side: ReadSide, path: bytes, owner: str, chunks: Sequence[Chunk]
+) -> bool:
+    """Whether each chunk is on a node that answers. `path`: of a file that the caller may write."""
+    asked = control_pb2.BeginUploadRequest(path=path, owner=owner, size_bytes=INLINE_LIMIT_BYTES + 1, needed_bytes=0)
+    for _ in range(TICKETS_TRIED):
+        try:
+            plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
+            async with aclosing(NodeClient(plan, side.dial)) as client:
+                return await client.present(chunks) >= dict(chunks).keys()
+        except Refused:
+            continue
+        except Unreachable:
+            break
+    return False
 
 
 async def _begin(

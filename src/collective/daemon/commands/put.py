@@ -23,13 +23,14 @@ from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import LocalFile, describe, judge_own_folders, read_small, read_tree
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
-from collective.daemon.commands.portion_upload import PortionUpload, open_upload
+from collective.daemon.commands.portion_upload import PortionUpload, nodes_have, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.content.small_chunks import SMALL_BYTES
 from collective.transfer.content.upload import SEND_AGAIN, TICKETS_TRIED
+from collective.transfer.nodes.chunk_lists import chunks_of_pages, known_chunks
 from collective.wire import control_pb2
 
 FILES_AT_ONCE = 8  # of large files, or of groups of small ones
@@ -196,6 +197,7 @@ class _Put:
     _stored: list[_Stored] = field(default_factory=list)
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
+    _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
 
     async def run(self, files: Sequence[LocalFile], level: str | None) -> list[_Stored]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
@@ -343,7 +345,7 @@ class _Put:
     # ------------------------------------------------------------ commits
 
     async def _commit(self, ready: list[_Ready], *, is_sent_again: bool = False) -> None:
-        """All in one, or where something does not fit, one by one; what was deleted meanwhile is sent again, once."""
+        """All in one, or where something does not fit, one by one; what the nodes lack by now is sent again, once."""
         for one in ready:
             if one.file.same_file in self._errors:  # it would become a name of an older file that stands there
                 self._fail(one.file, self._errors[one.file.same_file])
@@ -353,11 +355,11 @@ class _Put:
         try:
             reply = await self.control.call(self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
-            if len(ready) > 1:
+            if error.hint == SEND_AGAIN and not is_sent_again:
+                await self._commit(await self._encrypt([one.file for one in ready]), is_sent_again=True)
+            elif len(ready) > 1:
                 for one in ready:
                     await self._commit([one])
-            elif error.hint == SEND_AGAIN and not is_sent_again:
-                await self._commit(await self._encrypt([ready[0].file]), is_sent_again=True)
             else:
                 self._fail(ready[0].file, error)
             return
@@ -371,12 +373,13 @@ class _Put:
         self.result.notes += reply.notes
         self.result.refused_by_members |= reply.refused_by_members
         if self.removal is not None:
-            await self._remove_sources(self.removal, [one.file for one in ready], reply)
+            await self._remove_sources(self.removal, ready, reply)
 
     async def _remove_sources(
-        self, removal: SourceRemoval, files: list[LocalFile], reply: control_pb2.CommitReply
+        self, removal: SourceRemoval, ready: list[_Ready], reply: control_pb2.CommitReply
     ) -> None:
         """Remove the sources of what was just committed, as soon as it has reached the level that was asked for."""
+        files = [one.file for one in ready]
         if reply.refused_by_members:
             removal.keep(files, "other homes refuse this machine")
             return
@@ -388,8 +391,23 @@ class _Put:
         if reached.asked == "two" != reached.level:
             removal.keep(files, f"no second home holds it yet ({reached.reason})")
             self.level_timeout_seconds = min(self.level_timeout_seconds, LATER_PATIENCE_SECONDS)
-        else:
+        elif reached.level == "two" or await self._is_on_nodes(ready):
             await asyncio.to_thread(removal.remove, files)
+        else:
+            self._unsafe.update(self._linked.intersection(file.path for file in files))
+            removal.keep(files, "a storage node has failed meanwhile; put it again")
+
+    async def _is_on_nodes(self, ready: list[_Ready]) -> bool:
+        """Whether nodes that answer have all chunks now. A commit may wait long after its own check, and checks nothing
+        of a version that stays."""
+        if any(one.file.same_file in self._unsafe for one in ready):
+            return False
+        chunks = chunks_of_pages(page for one in ready for page in one.put.pages)
+        large = [one.put for one in ready if one.put.content.version_id]
+        for put in large:
+            if not put.pages:
+                chunks += known_chunks(self.side.reader, (self.store.feed_id, put.content.version_id))
+        return not chunks or await nodes_have(self.control, self.side, large[0].path, self.owner, chunks)
 
     def _request(self, ready: list[_Ready]) -> control_pb2.CommitRequest:
         request = new_commit()

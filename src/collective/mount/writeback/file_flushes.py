@@ -91,7 +91,6 @@ class Contents:
         self.waiting: dict[int, CollectiveError] = {}
         """Why contents are not sent, by ino, for as long as that is so."""
         self._damaged: set[DirtyFile] = set()  # `waiting` for `retry_damaged`, with nothing under way
-        self._made_anew: set[int] = set()  # whose last content was not taken, and is uploaded once more
 
     # ------------------------------------------------------------ asking
 
@@ -220,7 +219,6 @@ class Contents:
         """Cancel the file's flushes that are still to be uploaded. Returns its `records_of`."""
         records = self.records_of(file)
         self._forget_failure(file)
-        self._made_anew.discard(file.ino)
         if (flush := self._under_way.get(file.ino)) is not None:
             flush.drop_following()
             if flush.is_awaited or flush.item.refusal is not None:
@@ -328,6 +326,8 @@ class Contents:
         """Upload the content, journal its operation and give that to the queue; tried again until it works."""
         frozen = flush.frozen
         assert frozen is not None
+        if flush.refusals > 1:  # this mount may reach a node that the coordinator does not
+            await asyncio.sleep(min(FIRST_PAUSE_SECONDS * flush.refusals**2, LAST_PAUSE_SECONDS))
         pause = 0.0
         cause = None
         while flush.item.change is None:
@@ -401,27 +401,35 @@ class Contents:
         self.expect_answer(flush)
         flush.let_go()
 
+    def upload_again(self, item: Queued, error: CollectiveError) -> bool:
+        """Begin anew with a content whose chunks the coordinator did not find; False when its bytes are gone."""
+        flush = self._journalled.get(item)
+        if flush is None or flush.file.unowned:
+            return False
+        del self._journalled[item]
+        self._journal.settle(item.seqs)
+        item.change, item.seqs = None, []
+        flush.refusals += 1
+        if flush.refusals > 1:
+            self._cannot_store(flush, Unreachable(error.message, "look at the nodes in `collective status`"))
+        self._start(flush)
+        return True
+
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
-        """The content is prepared again, once, when chunks of it that existed are gone. Else it stays under way:
-        reported at fsync, sent by the next mount."""
-        ino = flush.file.ino
-        if isinstance(error, Conflict) and flush.content.version_id and ino not in self._made_anew:
-            self._made_anew.add(ino)
+        """The content stays under way: reported at fsync, sent by the next mount."""
+        if flush.file.unowned and isinstance(error, Conflict):  # its bytes are nowhere
             self._journal.settle(flush.item.seqs)
-            self._over(flush)
-            self.ask(flush.file, last=flush.last)
-            return
-        flush.queue.leave(flush.item, error)
+        else:
+            flush.queue.leave(flush.item, error)
         if flush.file.unowned:
             self._over(flush)
             return
-        self.problems[ino] = error.bare()
+        self.problems[flush.file.ino] = error.bare()
         flush.drop_following()
 
     def _settle(self, flush: Flush) -> list[int]:
         """The home's database has the content, which is the file's base now. Returns the records to be settled."""
         file = flush.file
-        self._made_anew.discard(file.ino)
         gone = [*file.settle(content_in(file.store_id, flush.content)), *flush.item.seqs, *self.take_overdue(file.ino)]
         try:
             base_seq = self._journal.hold_base(file.to_record()) if file.dirty and not file.unowned else 0

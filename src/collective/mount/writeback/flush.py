@@ -36,6 +36,7 @@ class Flush:
     following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
     turn: asyncio.Event | None = None  # ends its wait: for a retry, or for the close that follows an fsync
+    refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None

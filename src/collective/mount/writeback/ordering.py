@@ -100,8 +100,8 @@ class Schedule:
     """The order of one DataStore's changes. Tickets are positive and grow with each `add`.
 
     Laws: two operations that share a key (one of them alone) are taken in the order of adding; what is ready, depends
-    on nothing that is not and is held by nothing, is taken; nothing is taken twice. An operation costs a few dict
-    lookups, however many are queued.
+    on nothing that is not and is held by nothing, is taken; only what was put back is taken twice. An operation costs
+    a few dict lookups, however many are queued.
     """
 
     def __init__(self) -> None:
@@ -163,9 +163,9 @@ class Schedule:
             sharing[ticket] = None
         for other in before:
             found = self._entries.get(other)
-            if found is not None and not found.taken and other != ticket:
+            if found is not None and other != ticket:
                 found.followers.append(ticket)
-                entry.waits += 1
+                entry.waits += not found.taken
         self._entries[ticket] = entry
         if holds and not ready:
             self._holding[ticket] = None
@@ -210,8 +210,24 @@ class Schedule:
             taken.append(ticket)
             for follower in entry.followers:
                 self._release(follower)
-            entry.followers = []
         return taken
+
+    def put_back(self, ticket: int) -> list[int]:
+        """A taken operation is not ready after all, and holds nothing. Returns it and the taken ones that depend on it,
+        which will all be taken again."""
+        self._entries[ticket].waits, self._entries[ticket].taken = 1, False
+        returned = [ticket]
+        for one in returned:
+            for follower in self._entries[one].followers:
+                entry = self._entries[follower]
+                if entry.taken:
+                    returned.append(follower)
+                elif not entry.waits:
+                    heap = self._takeable if follower in self._takeable else self._held
+                    heap.remove(follower)
+                    heapq.heapify(heap)
+                entry.waits, entry.taken = entry.waits + 1, False
+        return returned
 
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""
@@ -257,7 +273,8 @@ class Schedule:
         for ticket, entry in self._entries.items():
             if ticket not in blocked:
                 return ticket
-            blocked.update(entry.followers)
+            if not entry.taken:
+                blocked.update(entry.followers)
         return self.last + 1
 
     def _release(self, ticket: int) -> None:

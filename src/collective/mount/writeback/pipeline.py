@@ -624,7 +624,13 @@ class WriteBack:
         queue = self._queues.get(store_id)
         if queue is None:
             queue = self._queues[store_id] = StoreQueue(
-                store_id, self._committer, self._observer, self.journal.sync, self._answered, self._needs_room
+                store_id,
+                self._committer,
+                self._observer,
+                self.journal.sync,
+                self._answered,
+                self._needs_room,
+                self._contents.upload_again,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

@@ -18,7 +18,8 @@ wait for that: it may release a lock file that a program at another home polls, 
 A batch is sent again until it is answered: every operation carries its id, so the second time changes nothing.
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
-mount tries it again.
+mount tries it again. A content that is refused because its chunks are on no node that answers keeps its place instead,
+and is uploaded again. Only the changes that depend on it wait: a rename must not replace a good file with an empty one.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ class Queued:
 class StoreQueue:
     """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
     power cut a journal that is older than the library would send contents in conflict with their own successors.
-    `answered` gets each batch once all of it is answered. `needs_room`: whether the journal is filling up."""
+    `answered` gets each batch once all of it is answered. `needs_room`: whether the journal is filling up.
+    `upload_again` gets a content whose chunks are missing; it says whether it will make the item ready again."""
 
     def __init__(
         self,
@@ -87,6 +89,7 @@ class StoreQueue:
         sync_journal: Callable[[], Awaitable[None]],
         answered: Callable[[StoreQueue, list[Queued]], None],
         needs_room: Callable[[], bool] = bool,
+        upload_again: Callable[[Queued, CollectiveError], bool] = lambda item, error: False,
     ) -> None:
         self._store_id = store_id
         self._committer = committer
@@ -94,6 +97,7 @@ class StoreQueue:
         self._sync_journal = sync_journal
         self._answered = answered
         self._needs_room = needs_room
+        self._upload_again = upload_again
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self._last_removal = 0  # its ticket
         self.schedule = Schedule()
@@ -289,17 +293,35 @@ class StoreQueue:
         return batch
 
     async def _send(self, batch: list[Queued]) -> None:
-        """Until each operation of the batch is answered."""
-        sent = [item for item in batch if item.change is not None]
-        answers = [answered async for answered in in_halves(sent, self._submit)]
-        # no `await` until all is settled: a crash finds all of a batch settled, or nothing
-        for part, answer in answers:
+        """Until each operation of the batch is answered, or put back."""
+        put_back: set[int] = set()
+        outcomes: dict[Queued, submit_pb2.OperationOutcome] = {}
+
+        async def submit(part: Sequence[Queued]) -> CollectiveError | None:
+            items = [item for item in part if item.ticket not in put_back]
+            answer = await self._submit(items) if items else []
             if isinstance(answer, CollectiveError):
-                part[0].refusal = answer
-                continue
-            for item, outcome in zip(part, answer, strict=True):
-                self._note_outcome(item, outcome)
+                return answer
+            outcomes.update(zip(items, answer, strict=True))
+            return None
+
+        refusals: dict[Queued, CollectiveError | None] = {}
+        async for (item, *_), error in in_halves([item for item in batch if item.change is not None], submit):
+            if not (isinstance(error, Conflict) and item.change is not None and item.change.HasField("layout")):
+                refusals[item] = error
+            elif self._upload_again(item, error):
+                put_back.update(self.schedule.put_back(item.ticket))
+            else:  # the removal that follows may expect this content
+                item.change.content_discarded = True
+                refusals[item] = await submit([item])
+        # no `await` until all is settled: a crash finds all of a batch settled, or nothing
+        if not self.schedule.takeable_count:
+            self._some.clear()
+        for item, outcome in outcomes.items():
+            self._note_outcome(item, outcome)
+        batch = [item for item in batch if item.ticket not in put_back]
         for item in batch:
+            item.refusal = refusals.get(item)
             del self._items[item.ticket]
         self.schedule.finish([item.ticket for item in batch])
         # a raised limit falls half as fast as the queue, so writers go on meanwhile

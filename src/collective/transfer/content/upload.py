@@ -37,7 +37,7 @@ from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk
 from collective.transfer.peers.dialing import Dial
 from collective.wire import feed_pb2
 
-SEND_AGAIN = "store the file once more"  # the hint of a commit whose chunks were deleted meanwhile
+SEND_AGAIN = "store the file once more"  # the hint of a commit whose chunks are on no node that answers
 TICKETS_TRIED = 5  # for one file: each time that any member loses READ anywhere, this home voids its tickets
 CHUNKS_AT_ONCE = 4  # 8 MiB plain and as much encrypted each: 64 MiB
 Page = tuple[Sequence[ChunkReference], Sequence[bytes | None]]

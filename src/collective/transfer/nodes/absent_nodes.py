@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Sequence
 
 from collective.catalog.queries.reader import Reader
-from collective.core.errors import Unreachable
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+
+POLL_SECONDS = 0.2
 
 
 def nodes_on_record(reader: Reader) -> set[str]:
@@ -42,12 +44,11 @@ def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:
 async def holding_lately(
     reader: Reader, nodes: NodeDirectory, store_id: bytes, chunks: Sequence[tuple[bytes, int]]
 ) -> dict[bytes, NodeRecord]:
-    """As `NodeDirectory.holding`, of chunks that were just stored. A coordinator that has just started does not know
-    its nodes yet: what is on none that registered may be on the others.
-
-    Raises: Unreachable also then.
-    """
-    found = await nodes.holding(store_id, chunks)
-    if any(id_ not in found for id_, _ in chunks) and (unknown := unregistered_nodes(reader, nodes)):
-        raise Unreachable(f"{min(unknown)} has not registered since the coordinator started")
-    return found
+    """As `NodeDirectory.holding_now`, of chunks that were just stored. A coordinator that has just started does not
+    know its nodes yet, and waits a moment for those that may have the rest."""
+    while True:
+        may_register = unregistered_nodes(reader, nodes) and nodes.is_starting()
+        found = await nodes.holding_now(store_id, chunks)
+        if not may_register or found.keys() >= dict(chunks).keys():
+            return found
+        await asyncio.sleep(POLL_SECONDS)

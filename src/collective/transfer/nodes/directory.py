@@ -41,6 +41,7 @@ DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or dele
 UNWRITABLE_SECONDS = 60.0  # without a node that can be written to; longer than a restart
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 LATE_SECONDS = 2.0  # an upload waits so long for one node's status while another node can be written to
+REGISTER_SECONDS = 10.0  # for running nodes to register with a coordinator that has started
 PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
 
 
@@ -63,6 +64,7 @@ class NodeRecord:
     instance_id: bytes | None = None  # in its last status
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
+    skipped_until: float = 0.0  # by `holding_now`: after a failed search, for as long as that took
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -81,6 +83,11 @@ class NodeRecord:
     def is_unreachable(self) -> bool:
         """Whether it gave no status, and has not been connected since: a call would probably wait for its timeout."""
         return self.is_reported_silent and (self.connection is None or self.connection.is_closed)
+
+    @property
+    def has_failed_disk(self) -> bool:
+        """Whether it gave an error in place of its status. Its index may still list the chunks."""
+        return self.status is None and bool(self.trouble[0])
 
     @property
     def is_bucket(self) -> bool:
@@ -148,6 +155,7 @@ class NodeDirectory:
         """Called when a node answers after a restart, which it may have had with a repaired or replaced disk."""
         self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
+        self._starting_until = math.inf
         self._refreshed = -math.inf
         self._unwritable_since = math.inf
         self._refused_bytes = 0  # what did not fit last
@@ -214,6 +222,12 @@ class NodeDirectory:
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
         return await is_set_within(self._registered, timeout_seconds)
+
+    def is_starting(self) -> bool:
+        """Whether nodes that have not registered are still waited for, counted from the first call."""
+        now = asyncio.get_running_loop().time()
+        self._starting_until = min(self._starting_until, now + REGISTER_SECONDS)
+        return now < self._starting_until
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> NodeRecord:
         """The best of our nodes for new chunks. Raises: Unreachable (none, or none answers), Full (none has room)."""
@@ -321,24 +335,44 @@ class NodeDirectory:
         nodes = [node for node in self.likeliest_first() if not node.is_unreachable]
         return await self._holding_among(nodes or self.all(), store_id, chunks)
 
+    async def holding_now(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
+        """As `holding`, of the nodes that answer and whose disks do. One that has just timed out is not asked: the
+        halves of a refused batch would each wait for it."""
+        now = asyncio.get_running_loop().time()
+        nodes = [node for node in self.likeliest_first() if now >= node.skipped_until and not node.has_failed_disk]
+        found, _ = await self._search(nodes, store_id, chunks)
+        return found
+
     async def _holding_among(
         self, nodes: Iterable[NodeRecord], store_id: bytes, chunks: Sequence[tuple[bytes, int]]
     ) -> dict[bytes, NodeRecord]:
+        found, errors = await self._search(nodes, store_id, chunks)
+        if errors:
+            raise errors.pop()
+        return found
+
+    async def _search(
+        self, nodes: Iterable[NodeRecord], store_id: bytes, chunks: Sequence[tuple[bytes, int]]
+    ) -> tuple[dict[bytes, NodeRecord], list[Unreachable]]:
+        """Which node has each chunk, and the errors of the nodes that may have the rest."""
+        now = asyncio.get_running_loop().time
         found: dict[bytes, NodeRecord] = {}
         silent: list[tuple[NodeRecord, Unreachable]] = []
         for node in nodes:
+            began = now()
             try:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))
                 if there:
-                    node.search_rank = -asyncio.get_running_loop().time()
+                    node.search_rank = -now()
             except Unreachable as error:
+                node.search_rank, node.skipped_until = now(), now() + (now() - began)
                 silent.append((node, error.bare()))
-        if silent and len(found) < len({id_ for id_, _ in chunks}):
-            for node, _ in silent:
-                node.is_empty = False  # it may have what the others do not have
-            raise silent.pop()[1]
-        return found
+        if not silent or found.keys() >= dict(chunks).keys():
+            return found, []
+        for node, _ in silent:
+            node.is_empty = False  # it may have what the others do not have
+        return found, [error for _, error in silent]
 
     def likeliest_first(self) -> list[NodeRecord]:
         """The order in which to look for chunks: files that follow each other mostly lie on one node."""
@@ -439,7 +473,7 @@ class NodeDirectory:
             if str(node.address) in self.draining:  # it has no share in what is free of its file system
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count
-            node.is_reported_silent, node.trouble = False, ("", "")
+            node.is_reported_silent, node.trouble, node.skipped_until = False, ("", ""), 0.0
             if node.is_bucket:  # its quarantine is never emptied, and it does not see repairs on other nodes
                 status.quarantined_count = min(status.quarantined_count, len(node.missing & self.unrepaired))
             if status.is_read_only and node.is_bucket:

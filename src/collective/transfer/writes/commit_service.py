@@ -23,10 +23,10 @@ from itertools import islice
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.commit import outbox
-from collective.catalog.commit.batch import commit_operations, within_rights
+from collective.catalog.commit.batch import commit_operations, committed_at, within_rights
 from collective.catalog.recovery.late_answers import defer_call, deferrals_left
 from collective.catalog.retention.unneeded_chunks import deleted_among
-from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused
 from collective.core.halving import in_halves
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import format_count
@@ -57,8 +57,7 @@ OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make 
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
-"""(store id, chunks as (id, encrypted size)) -> the ids that own nodes have. Raises: Unreachable (one may have
-more)."""
+"""(store id, chunks as (id, encrypted size)) -> the ids that own nodes have, of the nodes that answer."""
 
 
 @dataclass(frozen=True)
@@ -141,15 +140,27 @@ class CommitService:
         chunks = chunks_of_pages(page for change in operations for page in change.pages)
         chunk_ids = [id_ for id_, _ in chunks]
         async with self.guard.needing(chunk_ids):
-            try:
-                there = await self.present(store_id, chunks) if chunks else ()
-                missing = sum(id_ not in there for id_ in chunk_ids)
-            except Unreachable:  # they were there a moment ago: a node that is off must not hold up names
-                missing = len(deleted_among(self.catalog.writer, chunk_ids))
-            if missing:
-                chunks_are = format_count(missing, "chunk is", "chunks are")
-                raise Conflict(f"{chunks_are} not on this home's nodes any more", SEND_AGAIN)
+            there = await self.present(store_id, chunks) if chunks else ()
+            if missing := {id_ for id_ in chunk_ids if id_ not in there}:
+                self._refuse_missing(store_id, operations, missing)
             yield chunk_ids
+
+    def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
+        """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
+        Conflict when the writer can send one of these chunks again, or this home has deleted one."""
+        new = (one for one in operations if one.pages and not (one.content_discarded or self._has_taken(store_id, one)))
+        wanted = missing.intersection(id_ for one in new for id_, _ in chunks_of_pages(one.pages))
+        if count := len(wanted or deleted_among(self.catalog.writer, missing)):
+            chunks_are = format_count(count, "chunk is", "chunks are")
+            raise Conflict(f"{chunks_are} not on this home's nodes any more, or on one that is away", SEND_AGAIN)
+
+    def _has_taken(self, store_id: bytes, change: Change) -> bool:
+        """Whether a content is committed or queued already. A second upload of it would be a conflict with itself."""
+        try:
+            self.catalog.reader.layout(store_id, change.layout.version_id)
+        except NotFound:
+            return committed_at(self.catalog.writer, change.operation.id) is not None
+        return True
 
     async def _keep_refused(self, store_id: bytes, operations: Sequence[Change], reply: Reply) -> None:
         """Keep refused changes readable and listed: the programs that made them had got a success."""
