@@ -30,7 +30,7 @@ from support import fork_server
 from collective.core.backoff import Backoff
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Unreachable
 from collective.core.sizes import KIB, MIB
-from collective.mount.files import file_system
+from collective.mount.files import listings
 from collective.mount.kernel.mount_point import clean_stale, find_mount, unmount
 from collective.mount.kernel.session import run_mount
 from collective.mount.library_interface import Library, Sources
@@ -351,7 +351,7 @@ async def test_of_a_very_large_folder_the_kernel_keeps_the_first_names(
     mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of the others it is told the attributes when a program asks for them while it lists."""
-    monkeypatch.setattr(file_system, "WITH_ATTRIBUTES", 10)
+    monkeypatch.setattr(listings, "WITH_ATTRIBUTES", 10)
     inos = {f"{number:04}": names.make_file(b"%04d" % number, b"1") for number in range(4000)}
     looked_up: list[bytes] = []
     lookup = names.lookup
@@ -374,6 +374,34 @@ async def test_of_a_very_large_folder_the_kernel_keeps_the_first_names(
     async with mounted() as directory:
         assert await away(sizes, directory) == {1, 2}
         assert 0 < len(looked_up) < 2500
+
+
+async def test_a_repeated_listing_comes_from_memory_until_something_changes(
+    mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inos = {f"{number:04}": names.make_file(b"%04d" % number, b"1") for number in range(1000)}
+    inos["empty"] = names.make_directory(b"empty")
+    asked: list[object] = []
+    list_, lookup = names.list, names.lookup
+    monkeypatch.setattr(names, "list", lambda ino, after, limit: asked.append(limit) or list_(ino, after, limit))
+    monkeypatch.setattr(names, "lookup", lambda parent, name: asked.append(name) or lookup(parent, name))
+
+    def listed(directory: Path) -> dict[str, int]:
+        return {name: (directory / name).stat().st_ino for name in os.listdir(directory)}
+
+    def first_entry(directory: Path) -> None:
+        with os.scandir(directory) as entries:
+            next(entries)
+
+    async with mounted(names_timeout_seconds=3600.0) as directory:
+        await away(first_entry, directory)  # a part is not taken for the whole
+        assert await away(listed, directory) == inos
+        asked.clear()
+        assert await away(listed, directory) == inos
+        assert asked == [1]  # opendir checks that the folder is readable
+        assert [await away(listed, directory / "empty") for _ in range(2)] == [{}, {}]
+        inos["new"] = names.make_file(b"new", b"1")
+        assert await away(listed, directory) == inos
 
 
 async def test_what_another_home_replaced_is_found_by_its_name(mounted: Mounted, names: MemoryNames) -> None:

@@ -517,12 +517,25 @@ class FileSystemModel(RuleBasedStateMachine):
     def _list(self, ino: int) -> dict[bytes, Node]:
         handle = self.files.opendir(ino)
         listed: list[tuple[bytes, Node]] = []
-        while entries := self.files.readdir(handle, len(listed)):
+        while entries := self.files.listings.readdir(handle, len(listed)):
             listed += [(name, node) for _, name, node in entries]
-        self.files.releasedir(handle)
+        self.files.listings.releasedir(handle)
         assert len(dict(listed)) == len(listed)
         assert [name for name, _ in listed[:2]] == [b".", b".."]
+        assert self._list_as_kernel(ino) == [(name, node.ino) for name, node in listed]
         return dict(listed[2:])
+
+    def _list_as_kernel(self, ino: int) -> list[tuple[bytes, int]]:
+        """From the cached listing, where there is one."""
+        listings, handle, listed = self.files.listings, self.files.opendir(ino), []
+        while True:
+            names_alone = not listings.needs_attributes(handle, len(listed))
+            entries = listings.readdir(handle, len(listed), names_alone=names_alone)
+            listings.note_listed(handle, len(listed), entries, names_alone=names_alone)
+            if not entries:
+                listings.releasedir(handle)
+                return listed
+            listed += [(name, node.ino) for _, name, node in entries]
 
     def _content(self, node: Node) -> bytes:
         async def read() -> bytes:

@@ -175,9 +175,9 @@ async def create(mount: Mount, parent: int, name: bytes, data: bytes = b"", flag
 def names_in(mount: Mount, ino: int) -> list[bytes]:
     handle = mount.files.opendir(ino)
     found: list[bytes] = []
-    while entries := mount.files.readdir(handle, len(found)):
+    while entries := mount.files.listings.readdir(handle, len(found)):
         found += [name for _, name, _ in entries]
-    mount.files.releasedir(handle)
+    mount.files.listings.releasedir(handle)
     return found[2:]  # without . and ..
 
 
@@ -1534,7 +1534,9 @@ async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_t
     for name in (b"a", b"b", b"c", b"d", b"e"):
         await create(mount, top(mount), name)
     handle = mount.files.opendir(top(mount))
-    mount.files.note_listed(handle, [*mount.files.readdir(handle, 0), mount.files.readdir(handle, 2)[0]])
+    mount.files.listings.note_listed(
+        handle, 0, [*mount.files.listings.readdir(handle, 0), mount.files.listings.readdir(handle, 2)[0]]
+    )
     await create(mount, top(mount), b"saving")
     for old, new in ((b"a", b"x"), (b"saving", b"b"), (b"c", b"c~"), (b"d", b"y")):
         await mount.files.rename((top(mount), old), (top(mount), new), 0)
@@ -1542,7 +1544,7 @@ async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_t
     for name in (b"c", b"e", b"new"):
         await create(mount, top(mount), name)
     rest: list[bytes] = []
-    while entries := mount.files.readdir(handle, 3 + len(rest)):
+    while entries := mount.files.listings.readdir(handle, 3 + len(rest)):
         rest += [name for _, name, _ in entries]
     assert rest == [b"b", b"c", b"c~", b"e", b"y"]
 

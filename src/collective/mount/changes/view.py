@@ -188,6 +188,10 @@ class TreeView:
             return entries
         return [(name, self._named(node)) for name, node in entries]
 
+    def is_overlaid(self, ino: int) -> bool:
+        """Whether a directory's names may differ from the database's, and so change without `change_counter`."""
+        return is_trash(ino) or ino in self.overlay.names or ino in self.overlay.fresh
+
     def parent(self, ino: int) -> int:
         if is_trash(ino):
             return self.trash.parent(ino)

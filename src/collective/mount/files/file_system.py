@@ -13,27 +13,18 @@ import stat
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any, TypeVar
 
 from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
-from collective.mount.files.handles import DirectoryHandle, HandleTable
-from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache, Stale
+from collective.mount.files.kernel_cache import Entry, KernelCache, Stale
+from collective.mount.files.listings import Listings
 from collective.mount.files.looked_up_again import LookedUpAgain
 from collective.mount.files.open_files import OpenedFile, OpenFiles
 from collective.mount.files.prefetch import has_chunks
-from collective.mount.library_interface import ListedNode, Names, Space
+from collective.mount.library_interface import Names, Space
 
-LISTING_BATCH = 1000
-ONE_PAGE = 64  # entries
-MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
-WITH_ATTRIBUTES = MAXIMUM_CACHED
-"""The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
-change, and a program that lists names alone would wait four times as long for the rest. One that asks for attributes
-only when it has all names has to ask for each of these."""
-SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MAXIMUM_NAME_BYTES = 255
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -41,13 +32,12 @@ SET_IDS = stat.S_ISUID | stat.S_ISGID
 DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
-AnyNode = TypeVar("AnyNode", bound=ListedNode)
 READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are fetched after that
 
 
 class FileSystem:
     """One mounted tree, by inos of the names. `now` is monotonic seconds. `view` is the names as this mount shows
-    them. Reading, syncing and closing a file are the methods of `files`."""
+    them. Reading, syncing and closing a file are the methods of `files`; reading a directory those of `listings`."""
 
     def __init__(
         self,
@@ -64,17 +54,14 @@ class FileSystem:
         self._now = now
         self.space = space
         self._changes = changes
-        self.preparation = preparation = files.preparation
+        self.preparation = files.preparation
         self.root_ino = view.root().ino
+        self.listings = Listings(view, files, kernel_cache, now, None if changes is None else changes.is_overlaid)
         self.again = LookedUpAgain(view, files)
         self.read, self.flush, self.release = files.read, files.flush, files.release
         self.fsync, self.fsyncdir = files.fsync, files.sync_names
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
-        self._directories: HandleTable[DirectoryHandle] = HandleTable()
-        self._listings: dict[int, DirectoryHandle] = {}  # of those, the ones that are read and not at their end
-        self._list_names = view.list if preparation is None else preparation.list_names
-        self._told_alone: dict[Entry, DirectoryHandle] = {}
         self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
         self.generations: dict[int, int] = {}  # FUSE generation by ino, of directories removed here; else 0
 
@@ -135,8 +122,7 @@ class FileSystem:
             return self.getattr(self._view.parent(parent_ino))
         if len(name) > MAXIMUM_NAME_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a name has 255 bytes at most")
-        if self._told_alone and (listing := self._told_alone.get((parent_ino, name))) is not None:
-            listing.wants_attributes = True
+        self.listings.looked_up(parent_ino, name)
         node = self._view.lookup(parent_ino, name)
         for _ in range(MAXIMUM_LOOKS):
             if self.again.keeps(thread, node):
@@ -189,12 +175,9 @@ class FileSystem:
 
     async def rename(self, old: Entry, new: Entry, flags: int) -> None:
         replaced = await self._changing().rename(old, new, flags)
-        for listing in self._listings_of(new[0]) if not flags & RENAME_EXCHANGE else ():
-            is_owed = replaced is not None or (old[0] == new[0] and listing.is_to_come(old[1]))
-            listing.note_name(new[1], is_new=not is_owed)
-        for listing in self._listings_of(old[0]):
-            listing.note_name(old[1], is_new=False)
-        self._kernel_cache.renamed(old, new, self._now(), exchanged=bool(flags & RENAME_EXCHANGE))
+        exchanged = bool(flags & RENAME_EXCHANGE)
+        self.listings.renamed(old, new, replaces=exchanged or replaced is not None)
+        self._kernel_cache.renamed(old, new, self._now(), exchanged=exchanged)
         self._kernel_cache.changed_here(old[0])
         self._kernel_cache.changed_here(new[0])
         if replaced is not None:
@@ -209,11 +192,12 @@ class FileSystem:
 
     def _removed_directory(self, ino: int) -> Node | None:
         """A directory without a name that is open, or is a process's working directory."""
-        opened = (handle.node.without_name() for handle in self._directories.values() if handle.node.ino == ino)
+        opened = (handle.node.without_name() for handle in self.listings.handles.values() if handle.node.ino == ino)
         return self._removed_directories.get(ino) or next(opened, None)
 
     def forgotten(self, inos: Iterable[int]) -> None:
         """The kernel dropped these inodes: no program has them open or as its working directory."""
+        self.listings.drop_cached()
         if self._removed_directories:
             for ino in inos:
                 if self._removed_directories.pop(ino, None):
@@ -222,19 +206,14 @@ class FileSystem:
                     except CollectiveError:
                         del self.generations[ino]
 
-    def _listings_of(self, ino: int) -> list[DirectoryHandle]:
-        return [listing for listing in self._listings.values() if listing.node.ino == ino]
-
     def _added_name(self, parent_ino: int, name: bytes, node: Node) -> Node:
-        for listing in self._listings_of(parent_ino):
-            listing.note_name(name, is_new=True)
+        self.listings.name_changed(parent_ino, name, is_new=True)
         self._kernel_cache.changed_here(parent_ino)
         return self._note_cached(node, parent_ino, name)
 
     def _removed_name(self, entry: Entry, removed: int) -> None:
         """Update the kernel's cache after a removal that the kernel asked for."""
-        for listing in self._listings_of(entry[0]):
-            listing.note_name(entry[1], is_new=False)
+        self.listings.name_changed(*entry, is_new=False)
         self._kernel_cache.take_entry(entry)
         self._kernel_cache.changed_here(entry[0])
         self._kernel_cache.changed_here(removed)
@@ -290,117 +269,12 @@ class FileSystem:
     def opendir(self, ino: int) -> int:
         """An unreadable folder refuses here, and is never an empty one."""
         if ino in self._removed_directories:  # a working directory; the kernel lists it as empty without asking
-            return self._directories.add(DirectoryHandle(self._removed_directories[ino]))
+            return self.listings.open(self._removed_directories[ino])
         node = self._view.get(ino)
         if not node.is_directory:
             raise OSError(errno.ENOTDIR, "not a directory")
         self._view.list(ino, b"", 1)
-        return self._directories.add(DirectoryHandle(node))
-
-    def needs_attributes(self, number: int, position: int) -> bool:
-        """Whether the kernel gets the entries after `position` with their attributes, which it then caches. Those past
-        `WITH_ATTRIBUTES` have them only if the program asks for attributes while it lists."""
-        return position < WITH_ATTRIBUTES or self._directories[number].wants_attributes
-
-    def readdir(self, number: int, position: int, *, names_alone: bool = False) -> Sequence[tuple[int, bytes, Any]]:
-        """Entries after `position`, a batch at most, each with the position behind it and its node; empty at the end.
-        Position 0 begins anew.
-
-        They are what stands there at this moment: the kernel takes each but `.` and `..` for the answer to a lookup.
-        With `names_alone` it does not, and a node has a number and a type alone.
-        """
-        handle = self._directories[number]
-        if not position:
-            handle.names.clear()
-            handle.told = 0
-            handle.is_new.clear()
-            self._listings[number] = handle
-        if position < len(SELF_AND_PARENT):
-            own = handle.node.ino
-            nodes = handle.node, self._view.get(own if own == self.root_ino else self._view.parent(own))
-            return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
-        position -= len(SELF_AND_PARENT)
-        while len(handle.names) < position:  # of an earlier handle: an NFS server opens the folder for each page
-            if not self._entries_after(handle, len(handle.names), LISTING_BATCH, self._list_names):
-                return ()
-        reads_on = position == max(0, handle.reached - len(SELF_AND_PARENT))
-        limit = handle.batch if reads_on else ONE_PAGE
-        if names_alone:
-            return self._entries_after(handle, position, limit, self._list_names)
-        opened, as_read = self._files.open_inos, self._files.as_read
-        return [
-            entry if entry[2].ino not in opened else (entry[0], entry[1], as_read(entry[2]))
-            for entry in self._entries_after(handle, position, limit, self._view.list)
-        ]
-
-    def _entries_after(
-        self,
-        handle: DirectoryHandle,
-        position: int,
-        limit: int,
-        list_page: Callable[[int, bytes, int], Sequence[tuple[bytes, AnyNode]]],
-    ) -> Sequence[tuple[int, bytes, AnyNode]]:
-        names = handle.names
-        after = names[position - 1] if position else b""
-        found: list[tuple[int, bytes, AnyNode]] = []
-        while not found:
-            page = list_page(handle.node.ino, after, limit)
-            if position == len(names) and not handle.is_new:  # read on, as almost always
-                names += [name for name, _ in page]
-                places = range(position + len(SELF_AND_PARENT) + 1, len(names) + len(SELF_AND_PARENT) + 1)
-                return [(place, name, node) for place, (name, node) in zip(places, page, strict=True)]
-            for name, node in page:
-                if handle.is_new.get(name):
-                    continue
-                while position < len(names) and names[position] < name:
-                    position += 1  # it has gone since
-                if position == len(names):
-                    names.append(name)
-                elif names[position] != name:
-                    continue  # it came since, where the positions are given
-                position += 1
-                found.append((position + len(SELF_AND_PARENT), name, node))
-            if len(page) < limit:
-                break
-            after = page[-1][0]
-            limit = max(limit, ONE_PAGE)
-        return found
-
-    def reads_on(self, number: int, position: int) -> bool:
-        """Whether a listing is read from its beginning, or from where it was read to last."""
-        return position in (0, self._directories[number].reached)
-
-    def note_listed(
-        self, number: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool = False
-    ) -> None:
-        """These entries of a listing were sent to the kernel, in one answer."""
-        handle = self._directories[number]
-        if handle.alone is not None:
-            self._told_alone.pop(handle.alone, None)
-            handle.alone = None
-        if not entries:
-            self._listings.pop(number, None)
-        else:
-            handle.reached = entries[-1][0]
-            handle.told = max(handle.told, handle.reached - len(SELF_AND_PARENT))
-            del handle.names[handle.told :]
-            handle.batch = min(len(entries) + len(entries) // 32 + 1, MOST_IN_REPLY)  # names differ in length
-            if entries[0][0] <= len(SELF_AND_PARENT):
-                entries = [entry for entry in entries if entry[0] > len(SELF_AND_PARENT)]
-            if names_alone:
-                handle.alone = handle.node.ino, entries[0][1]
-                self._told_alone[handle.alone] = handle
-                return
-            self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
-            if ends := self._files.ends:
-                for _, _, node in entries:
-                    ends.set_known_size(node.ino, node.size_bytes)
-
-    def releasedir(self, number: int) -> None:
-        handle = self._directories.remove(number)
-        self._listings.pop(number, None)
-        if handle.alone is not None:
-            self._told_alone.pop(handle.alone, None)
+        return self.listings.open(node)
 
     # ------------------------------------------------------------------ files
 

@@ -14,7 +14,6 @@ from collective.mount.writeback.dirty_files import DirtyFile
 
 MAXIMUM_HANDLES = 65_536  # far above any open-files limit of the programs that read; a leak must show, not grow
 REMEMBERED_INODES = 16_384
-MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 SIZES_UNDER_WAY = 4  # of one file, that the kernel was sent and may not have taken
 
 CHANGED_HERE = -1
@@ -63,32 +62,6 @@ class FileHandle:
     counted: bool = False
     by_root: bool = True
     thread: int = 0
-
-
-@dataclass(slots=True)
-class DirectoryHandle:
-    """A listing as far as it was read: `.`, `..` and `names` have a position each, so that it neither repeats nor skips
-    what was there all the while. Names alone: what they stand for is looked at when the kernel asks."""
-
-    node: Node  # the directory as it was opened
-    names: list[bytes] = field(default_factory=list)
-    reached: int = 0  # the position behind the last entry that the kernel was sent
-    told: int = 0  # of the names, those of which it knows the positions
-    batch: int = 64  # entries to be looked at for its next request, by what it took last
-    alone: tuple[int, bytes] | None = None  # an entry that was told last without attributes
-    wants_attributes: bool = False  # the program asked for them then
-    is_new: dict[bytes, bool] = field(default_factory=dict)
-    """Names that this mount gave or took since the listing began. It leaves out the new ones, else a program that makes
-    a later name of each entry never reaches the end. Source: POSIX readdir(), which allows both."""
-
-    def note_name(self, name: bytes, *, is_new: bool) -> None:
-        """The first change of a name says whether it was there at the beginning."""
-        if len(self.is_new) < MOST_CHANGED_NAMES:
-            self.is_new.setdefault(name, is_new)
-
-    def is_to_come(self, name: bytes) -> bool:
-        """Whether the listing has yet to show this name."""
-        return not self.is_new.get(name) and (not self.told or name > self.names[self.told - 1])
 
 
 class HandleTable(dict[int, Handle]):

@@ -54,7 +54,7 @@ class KernelCache:
         self, names: Names, timeout_seconds: float, certain_since: Callable[[int], float] = lambda parent: inf
     ) -> None:
         self._names = names
-        self._timeout_seconds = timeout_seconds
+        self.timeout_seconds = timeout_seconds
         self._certain_since = certain_since
         self._attributes_due = 0.0
         self._owed = False
@@ -163,7 +163,7 @@ class KernelCache:
             if entry is None or (cached := self._entries.get(entry)) is None:  # it became another file's, and went then
                 continue
             is_its_own = cached[0] == ino or entry is self._name_of.get(ino)  # the last: replaced while it is opened
-            if is_its_own and now - self._timeout_seconds <= cached[1] < self._certain_since(entry[0]):
+            if is_its_own and now - self.timeout_seconds <= cached[1] < self._certain_since(entry[0]):
                 doubtful.append(entry)
         return doubtful
 
@@ -257,7 +257,7 @@ class KernelCache:
         return max(0.0, self._attributes_due - now) if self._owed else None
 
     def _forget(self, now: float) -> None:
-        oldest = now - self._timeout_seconds
+        oldest = now - self.timeout_seconds
         while self._nodes and next(iter(self._nodes.values()))[1] < oldest:
             self._nodes.popitem(last=False)
         while self._entries and next(iter(self._entries.values()))[1] < oldest:

@@ -27,7 +27,8 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
-from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
+from collective.mount.files.file_system import FileSystem
+from collective.mount.files.listings import MOST_IN_REPLY
 from collective.mount.files.open_files import OpenedFile
 from collective.mount.kernel.deadlines import Deadlines
 from collective.mount.kernel.direct_io import DirectIo
@@ -112,6 +113,7 @@ class Operations(pyfuse3.Operations):
         self._interrupts = Interrupts()
         self._logged_at = BoundedMap[tuple[str, str], float](MOST_LOGGED)
         self._files = files
+        self._listings = files.listings
         self._settings = settings
         self._root_ino = files.root_ino
         self._name_alone = NameAlone()
@@ -295,12 +297,12 @@ class Operations(pyfuse3.Operations):
     def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
         position, attributes, reply = start_id, self._blank_attributes(), pyfuse3.readdir_reply
         sent: list[tuple[int, bytes, Any]] = []
-        names_alone = self._name_alone.works and not self._files.needs_attributes(fh, start_id)
+        names_alone = self._name_alone.works and not self._listings.needs_attributes(fh, start_id)
         fill: Callable[[pyfuse3.EntryAttributes, Any], pyfuse3.EntryAttributes]
         fill = self._name_alone.fill if names_alone else self._fill
-        reads_on = self._files.reads_on(fh, start_id)  # who came from elsewhere (seekdir) may want one entry alone
+        reads_on = self._listings.reads_on(fh, start_id)  # who came from elsewhere (seekdir) may want one entry alone
         is_full = False
-        while not is_full and (entries := self._files.readdir(fh, position, names_alone=names_alone)):
+        while not is_full and (entries := self._listings.readdir(fh, position, names_alone=names_alone)):
             told = 0
             for position, name, node in entries:
                 if not reply(token, name, fill(attributes, node), position):
@@ -308,7 +310,7 @@ class Operations(pyfuse3.Operations):
                 told += 1
             sent += entries[:told]
             is_full = told < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
-        self._files.note_listed(fh, sent, names_alone=names_alone)
+        self._listings.note_listed(fh, start_id, sent, names_alone=names_alone)
 
     @_in_time
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
@@ -316,7 +318,7 @@ class Operations(pyfuse3.Operations):
 
     @_at_once
     def releasedir(self, fh: int) -> None:
-        self._files.releasedir(fh)
+        self._listings.releasedir(fh)
 
     # ------------------------------------------------------------------ files
 

@@ -1,0 +1,267 @@
+"""Reads open directories: stable positions, and which entries the kernel gets with their attributes.
+
+Some programs list one directory again and again: Samba does for each name that is missing, to find it in another case.
+While nothing has changed and the kernel still has the attributes, such a listing gets the names alone, from memory.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Any, TypeVar
+
+from collective.catalog.models import Node
+from collective.core.bounded_map import BoundedMap
+from collective.mount.files.handles import HandleTable
+from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache
+from collective.mount.files.open_files import OpenFiles
+from collective.mount.library_interface import ListedNode, Names
+
+LISTING_BATCH = 1000
+ONE_PAGE = 64  # entries
+MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
+WITH_ATTRIBUTES = MAXIMUM_CACHED
+"""The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
+change, and a program that lists names alone would wait four times as long for the rest. One that asks for attributes
+only when it has all names has to ask for each of these."""
+SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
+MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
+MOST_CACHED_LISTINGS = 16  # with WITH_ATTRIBUTES entries together
+REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
+AnyNode = TypeVar("AnyNode", bound=ListedNode)
+
+
+@dataclass(slots=True)
+class CachedListing:
+    """The entries that the kernel got with attributes, from the first one on, at the library's change `counter`."""
+
+    counter: int
+    expires_at: float
+    entries: list[tuple[int, bytes, Node]] = field(default_factory=list)
+
+    def page(self, after: bytes, limit: int) -> Sequence[tuple[bytes, ListedNode]]:
+        start = bisect_right(self.entries, after, key=itemgetter(1))
+        return [(name, node) for _, name, node in self.entries[start : start + limit]]
+
+
+@dataclass(slots=True)
+class DirectoryHandle:
+    """A listing as far as it was read: `.`, `..` and `names` have a position each, so that it neither repeats nor skips
+    what was there all the while. Names alone: what they stand for is looked at when the kernel asks."""
+
+    node: Node  # the directory as it was opened
+    names: list[bytes] = field(default_factory=list)
+    reached: int = 0  # the position behind the last entry that the kernel was sent
+    sent: int = 0  # of the names, those of which it knows the positions
+    batch: int = 64  # entries to be looked at for its next request, by what it took last
+    alone: tuple[int, bytes] | None = None  # an entry that was sent last without attributes
+    wants_attributes: bool = False  # the program asked for them then
+    recording: CachedListing | None = None
+    is_new: dict[bytes, bool] = field(default_factory=dict)
+    """Names that this mount gave or took since the listing began. It leaves out the new ones, else a program that makes
+    a later name of each entry never reaches the end. Source: POSIX readdir(), which allows both."""
+
+    def note_name(self, name: bytes, *, is_new: bool) -> None:
+        """The first change of a name says whether it was there at the beginning."""
+        if len(self.is_new) < MOST_CHANGED_NAMES:
+            self.is_new.setdefault(name, is_new)
+
+    def is_to_come(self, name: bytes) -> bool:
+        """Whether the listing has yet to show this name."""
+        return not self.is_new.get(name) and (not self.sent or name > self.names[self.sent - 1])
+
+
+class Listings:
+    """The open directories of one mount. `is_overlaid`: whether a directory may show other names than the database."""
+
+    def __init__(
+        self,
+        view: Names,
+        files: OpenFiles,
+        kernel_cache: KernelCache,
+        now: Callable[[], float],
+        is_overlaid: Callable[[int], bool] | None,
+    ) -> None:
+        self._view = view
+        self._files = files
+        self._kernel_cache = kernel_cache
+        self._now = now
+        self._is_overlaid = is_overlaid
+        self._root_ino = view.root().ino
+        self.handles: HandleTable[DirectoryHandle] = HandleTable()
+        self._under_way: dict[int, DirectoryHandle] = {}  # of those, the ones that are read and not at their end
+        self._sent_alone: dict[Entry, DirectoryHandle] = {}
+        self._cached = BoundedMap[int, CachedListing](MOST_CACHED_LISTINGS)
+
+    def open(self, directory: Node) -> int:
+        return self.handles.add(DirectoryHandle(directory))
+
+    def needs_attributes(self, number: int, position: int) -> bool:
+        """Whether the kernel gets the entries after `position` with their attributes, which it then caches. Those past
+        `WITH_ATTRIBUTES`, and those of a repeated listing, have them only if the kernel asks for one meanwhile."""
+        handle = self.handles[number]
+        return handle.wants_attributes or (position < WITH_ATTRIBUTES and self._cached_listing(handle.node.ino) is None)
+
+    def readdir(self, number: int, position: int, *, names_alone: bool = False) -> Sequence[tuple[int, bytes, Any]]:
+        """Entries after `position`, a batch at most, each with the position behind it and its node; empty at the end.
+        Position 0 begins anew.
+
+        They are what stands there at this moment: the kernel takes each but `.` and `..` for the answer to a lookup.
+        With `names_alone` it does not, and a node has a number and a type alone.
+        """
+        handle = self.handles[number]
+        if not position:
+            handle.names.clear()
+            handle.sent = handle.reached = 0
+            expires_at = self._now() + REUSE_SHARE * self._kernel_cache.timeout_seconds
+            handle.recording = CachedListing(self._view.change_counter(), expires_at)
+            handle.is_new.clear()
+            self._under_way[number] = handle
+        if position < len(SELF_AND_PARENT):
+            own = handle.node.ino
+            nodes = handle.node, self._view.get(own if own == self._root_ino else self._view.parent(own))
+            return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
+        position -= len(SELF_AND_PARENT)
+        while len(handle.names) < position:  # of an earlier handle: an NFS server opens the folder for each page
+            if not self._entries_after(handle, len(handle.names), LISTING_BATCH, self._list_names):
+                return ()
+        reads_on = position == max(0, handle.reached - len(SELF_AND_PARENT))
+        limit = handle.batch if reads_on else ONE_PAGE
+        if names_alone:
+            return self._entries_after(handle, position, limit, self._list_names)
+        opened, as_read = self._files.open_inos, self._files.as_read
+        return [
+            entry if entry[2].ino not in opened else (entry[0], entry[1], as_read(entry[2]))
+            for entry in self._entries_after(handle, position, limit, self._view.list)
+        ]
+
+    def _entries_after(
+        self,
+        handle: DirectoryHandle,
+        position: int,
+        limit: int,
+        list_page: Callable[[int, bytes, int], Sequence[tuple[bytes, AnyNode]]],
+    ) -> Sequence[tuple[int, bytes, AnyNode]]:
+        names = handle.names
+        after = names[position - 1] if position else b""
+        found: list[tuple[int, bytes, AnyNode]] = []
+        while not found:
+            page = list_page(handle.node.ino, after, limit)
+            if position == len(names) and not handle.is_new:  # read on, as almost always
+                names += [name for name, _ in page]
+                places = range(position + len(SELF_AND_PARENT) + 1, len(names) + len(SELF_AND_PARENT) + 1)
+                return [(place, name, node) for place, (name, node) in zip(places, page, strict=True)]
+            for name, node in page:
+                if handle.is_new.get(name):
+                    continue
+                while position < len(names) and names[position] < name:
+                    position += 1  # it has gone since
+                if position == len(names):
+                    names.append(name)
+                elif names[position] != name:
+                    continue  # it came since, where the positions are given
+                position += 1
+                found.append((position + len(SELF_AND_PARENT), name, node))
+            if len(page) < limit:
+                break
+            after = page[-1][0]
+            limit = max(limit, ONE_PAGE)
+        return found
+
+    def reads_on(self, number: int, position: int) -> bool:
+        """Whether a listing is read from its beginning, or from where it was read to last."""
+        return position in (0, self.handles[number].reached)
+
+    def note_listed(
+        self, number: int, position: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool = False
+    ) -> None:
+        """These entries after `position` were sent to the kernel, in one answer."""
+        handle = self.handles[number]
+        self._record(handle, position, entries, names_alone=names_alone)
+        if handle.alone is not None:
+            self._sent_alone.pop(handle.alone, None)
+            handle.alone = None
+        if not entries:
+            self._under_way.pop(number, None)
+        else:
+            handle.reached = entries[-1][0]
+            handle.sent = max(handle.sent, handle.reached - len(SELF_AND_PARENT))
+            del handle.names[handle.sent :]
+            handle.batch = min(len(entries) + len(entries) // 32 + 1, MOST_IN_REPLY)  # names differ in length
+            if entries[0][0] <= len(SELF_AND_PARENT):
+                entries = [entry for entry in entries if entry[0] > len(SELF_AND_PARENT)]
+            if names_alone and entries:
+                handle.alone = handle.node.ino, entries[0][1]
+                self._sent_alone[handle.alone] = handle
+                return
+            self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
+            if ends := self._files.ends:
+                for _, _, node in entries:
+                    ends.set_known_size(node.ino, node.size_bytes)
+
+    def releasedir(self, number: int) -> None:
+        handle = self.handles.remove(number)
+        self._under_way.pop(number, None)
+        if handle.alone is not None:
+            self._sent_alone.pop(handle.alone, None)
+
+    # ------------------------------------------------------------------ repeated listings
+
+    def drop_cached(self) -> None:
+        """The kernel has dropped inodes, so the next listings bring attributes again."""
+        self._cached.clear()
+
+    def _is_current(self, ino: int, listing: CachedListing) -> bool:
+        if self._now() >= listing.expires_at or (self._is_overlaid is not None and self._is_overlaid(ino)):
+            return False
+        return listing.counter == self._view.change_counter()
+
+    def _cached_listing(self, ino: int) -> CachedListing | None:
+        listing = self._cached.get(ino)
+        return listing if listing is not None and self._is_current(ino, listing) else None
+
+    def _list_names(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, ListedNode]]:
+        if self._files.preparation is not None:
+            return self._files.preparation.list_names(ino, after, limit)
+        listing = self._cached_listing(ino)
+        return self._view.list(ino, after, limit) if listing is None else listing.page(after, limit)
+
+    def _record(
+        self, handle: DirectoryHandle, position: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool
+    ) -> None:
+        """Cache a listing that is read in order to its end, with attributes, while nothing changes."""
+        listing, handle.recording = handle.recording, None
+        if listing is None or names_alone or handle.is_new or position != handle.reached:
+            return
+        if position >= WITH_ATTRIBUTES or not self._is_current(handle.node.ino, listing):
+            return
+        if entries:
+            listing.entries += entries[max(0, len(SELF_AND_PARENT) - position) :]
+            handle.recording = listing
+            return
+        self._cached[handle.node.ino] = listing
+        while sum(len(one.entries) for one in self._cached.values()) > WITH_ATTRIBUTES:
+            self._cached.popitem(last=False)
+
+    # ------------------------------------------------------------------ what programs do meanwhile
+
+    def looked_up(self, parent_ino: int, name: bytes) -> None:
+        """The kernel asks for an entry's attributes."""
+        if self._sent_alone and (handle := self._sent_alone.get((parent_ino, name))) is not None:
+            handle.wants_attributes = True
+
+    def name_changed(self, parent_ino: int, name: bytes, *, is_new: bool) -> None:
+        """This mount has made or removed a name."""
+        for handle in self._under_way.values():
+            if handle.node.ino == parent_ino:
+                handle.note_name(name, is_new=is_new)
+
+    def renamed(self, old: Entry, new: Entry, *, replaces: bool) -> None:
+        """A listing shows the new name if that existed before, or if it has not reached the old one."""
+        for handle in self._under_way.values():
+            if handle.node.ino == new[0]:
+                is_owed = replaces or (old[0] == new[0] and handle.is_to_come(old[1]))
+                handle.note_name(new[1], is_new=not is_owed)
+        self.name_changed(*old, is_new=False)
