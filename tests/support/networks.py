@@ -43,6 +43,10 @@ def _run(*words: str, text: str | None = None) -> str:
     return subprocess.run(words, input=text, check=True, capture_output=True, text=True, timeout=30).stdout
 
 
+def _limit(namespace: str, device: str, mbit: float) -> None:
+    _run(*f"tc -n {namespace} qdisc replace dev {device} root tbf rate {mbit}mbit burst 32k latency 200ms".split())
+
+
 @dataclass(frozen=True)
 class Line:
     """What lies between two hosts. `mbit` each way, 0: no limit; packets wait for `buffer_ms`, then they are lost."""
@@ -180,8 +184,11 @@ class Network:
 
     def limit_download(self, name: str, mbit: float) -> None:
         """What a host can receive from all others together."""
-        port = f"p{list(self.hosts).index(name) + 1}"
-        _run(*f"tc -n {self._bridge} qdisc replace dev {port} root tbf rate {mbit}mbit burst 32k latency 200ms".split())
+        _limit(self._bridge, f"p{list(self.hosts).index(name) + 1}", mbit)
+
+    def limit_upload(self, name: str, mbit: float) -> None:
+        """What a host can send to all others together."""
+        _limit(self._routers.get(name, self.hosts[name].namespace), "eth0", mbit)
 
     def _carry(self) -> None:
         """Tell the program that takes the bridge's place how things stand."""
@@ -217,9 +224,12 @@ class Network:
 
     def passed_bytes(self, name: str) -> int:
         """Bytes that a host sent and received on the bridge so far."""
+        return sum(self.sent_and_received_bytes(name))
+
+    def sent_and_received_bytes(self, name: str) -> tuple[int, int]:
         counters = _run("ip", "-j", "-s", "-n", self._bridge, "link", "show", f"p{list(self.hosts).index(name) + 1}")
         both = json.loads(counters)[0]["stats64"]
-        return int(both["rx"]["bytes"]) + int(both["tx"]["bytes"])
+        return int(both["rx"]["bytes"]), int(both["tx"]["bytes"])
 
     def move(self, name: str, address: str) -> None:
         """Give a host another address, or none; its `Host` keeps the one it was made with."""

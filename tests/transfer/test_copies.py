@@ -224,6 +224,66 @@ async def test_an_absent_home_holds_up_no_copy_that_is_meant_for_another(world: 
     assert maker.reasons == {}
 
 
+@pytest.mark.parametrize("size_bytes", [5000, 20_000_000])
+@pytest.mark.parametrize("was_away", [False, True])
+async def test_second_copies_cross_the_uplink_before_third_ones(
+    world: World, monkeypatch: pytest.MonkeyPatch, size_bytes: int, was_away: bool
+) -> None:
+    """Two hosts that are as fast as each other; or carol alone, who was away while bob got the first half."""
+    monkeypatch.setattr(sender, "TOGETHER_BYTES", 1)
+    store_id, alice = store_of(world, 3), world.federation.catalogs["alice"]
+
+    def put_four() -> set[bytes]:
+        ids = {os.urandom(32) for _ in range(4)}
+        for id_ in ids:
+            put_versions(alice, store_id, 1, [ALICE, BOB, CAROL], chunks=[ChunkReference(id_, size_bytes // 4)] * 4)
+        world.federation.sync()
+        return ids
+
+    alone = put_four()
+    if was_away:
+        world.away = {CAROL}
+        await world.rounds(world.maker(), 1)
+        world.away, alone = {BOB}, set()
+    alone |= put_four()
+    pushed, in_step, push = list[bytes](), asyncio.Barrier(1 if was_away else 2), Node.push
+
+    async def push_in_step(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        pushed.extend(request.chunk_ids)
+        await in_step.wait()
+        return await push(self, node, request)
+
+    monkeypatch.setattr(Node, "push", push_in_step)
+    maker = world.maker()
+    maker.reasons = dict.fromkeys(world.away, "it does not answer")
+    await world.rounds(maker, 1)
+    assert set(pushed[: len(alone)]) == alone
+    assert {member for _, _, member in copies_to_send(alice)} == world.away
+    assert len(pushed) == (8 if was_away else 16)
+
+
+async def test_a_node_whose_port_is_closed_is_asked_once_what_has_arrived() -> None:
+    dial = AsyncMock(side_effect=Unreachable("the port is closed"))
+    node = control_pb2.NodeLocation(address=f"node-02@{BOB}", lane_addresses=["closed:8003"])
+    elsewhere = Elsewhere(Mock(), Mock(), Mock(), dial)
+    assert await elsewhere.arrived(control_pb2.OfferCopyReply(node=node), [(bytes(32), 5000)]) == set()
+    assert dial.call_count == 1
+
+
+async def test_an_offer_that_fits_costs_no_query_for_other_reservations(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    versions = put_versions(alice, store_id, 3, [ALICE, BOB])
+    world.federation.sync()
+    monkeypatch.setattr(holdings, "is_wanted_at", query := Mock())
+    for version in versions:
+        request = control_pb2.OfferCopyRequest(store_id=store_id, version_id=version, sealed_bytes=5000)
+        request.layout_hash = alice.reader.layout(store_id, version).layout_hash
+        assert (await world.services[BOB].offer(ALICE, request)).signed_ticket
+    assert not query.called
+
+
 async def test_a_stream_of_files_shares_rounds_until_a_copy_is_awaited(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -181,17 +181,22 @@ class Elsewhere:
         return lane_pb2.PushReply(pushed_bytes=sum(size for _, size in missing), already_there=len(there))
 
     async def arrived(self, offer: control_pb2.OfferCopyReply, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
-        """Which chunks lie on the node that a member named for them; none if it does not say."""
+        """Which chunks lie on the node that a member named for them; none if it does not say at the first dial."""
         with suppress(CollectiveError):
-            async with aclosing(self._client(offer)) as client:
+            async with aclosing(self._client(offer, redials=False)) as client:
                 return await client.present(chunks)
         return set()
 
-    def _client(self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0) -> NodeClient:
+    def _client(self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0, *, redials: bool = True) -> NodeClient:
         async def dial(
             address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
         ) -> DataConnection:
-            connection = await self.dial(address, place, handlers)
+            try:
+                connection = await self.dial(address, place, handlers)
+            except Unreachable as error:
+                if redials:
+                    raise
+                raise NotFound(error.message) from error  # which the client does not retry
             if bytes_per_second:
                 connection.limit_rate(bytes_per_second)
             return connection

@@ -20,6 +20,7 @@ from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.snapshots.kept import Snapshot, kept_snapshots
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.backoff import Backoff
+from collective.core.errors import CollectiveError
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.time_slices import by_count, in_slices
@@ -38,7 +39,7 @@ class OrphanedCopies:
     _released: set[bytes] = field(default_factory=set)  # adopters' DataStores
 
     async def tick(self, now: float) -> None:
-        """One round, `now` in monotonic seconds. Raises: Unreachable (an own node)."""
+        """One round, `now` in monotonic seconds. An error in one DataStore is logged, and delays no other."""
         reader, repair = self.catalog.reader, self.kept.repair
         stores = [store for store in reader.datastores() if store.is_orphaned]
         if not stores or self.catalog.writer.own_feed_is_unverified() or not repair.nodes.all():
@@ -48,8 +49,11 @@ class OrphanedCopies:
         if repair.has_compared() and self._pause.is_over(now, (copies, frozenset(repair.present))):
             self._pause.begin(now)
             for store in stores:
-                await self._state_again(store.feed_id)
-                await self.kept.fetch(store.feed_id, self._rare_snapshot_parts(store))
+                try:
+                    await self._state_again(store.feed_id)
+                    await self.kept.fetch(store.feed_id, self._rare_snapshot_parts(store))
+                except CollectiveError as error:
+                    self.catalog.observer.warning("background.failed", what="orphaned copies", reason=error.message)
 
     async def _release_adopted(self, stores: list[DataStore]) -> None:
         """Else they would count twice until the daily round of deletion."""

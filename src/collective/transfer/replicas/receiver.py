@@ -118,15 +118,17 @@ class ReplicaReceiver:
         placement; a large one also with its sender's next large offer, since these go one at a time."""
         writer, now = self.catalog.writer, self.catalog.clock.monotonic()
         again, is_large = {(store_id, copy.version_id) for copy in offered}, offered[0].sealed_bytes > LARGE_BYTES
-        reserved_bytes = 0
-        for version in self._reserved.keys() - again:
+        others = self._reserved.keys() - again
+        taken_bytes = hosted_here(writer) + sum(self._reserved[version].size_bytes for version in others)
+        # placements cost a query each, and matter only to an offer that would be refused
+        is_tight = taken_bytes + sum(copy.sealed_bytes for copy in offered) > self.pledge_bytes()
+        for version in others:
             one = self._reserved[version]
             is_abandoned = is_large and one.sender == sender and one.size_bytes > LARGE_BYTES
-            if is_abandoned or now >= one.until or not holdings.is_wanted_at(writer, version, writer.own_domain):
-                del self._reserved[version]
-            else:
-                reserved_bytes += one.size_bytes
-        return reserved_bytes + hosted_here(writer)
+            is_unwanted = is_tight and not holdings.is_wanted_at(writer, version, writer.own_domain)
+            if is_abandoned or now >= one.until or is_unwanted:
+                taken_bytes -= self._reserved.pop(version).size_bytes
+        return taken_bytes
 
     @contextlib.contextmanager
     def _reserving(self, sender: str, sizes: Mapping[Version, int]) -> Iterator[None]:

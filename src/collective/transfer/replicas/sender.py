@@ -5,6 +5,9 @@ each round of calls (offer, stream from node to node, ask for the statement), th
 that a film on a slow line does not delay photos. Members never wait for each other. A version that is not accepted is
 offered again after a growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was
 stated.
+
+All members share this home's uplink, so second copies go first: a worker defers what another host has or is being sent
+until it reaches the end of its list.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -48,6 +51,7 @@ GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as
 STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
+DEFERRED_AT_MOST = 65_536  # by a worker, in 3 MB; further ones go in the order of the list
 PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each opens a connection, and shows as progress at its end
 RENEW_SECONDS = 60.0  # of a ticket's ten spare minutes; the others are for the push that begins just before
 KEEP_ALIVE_SECONDS = 3600.0  # between CompleteCopy calls for an unfinished copy; a home may run only for hours
@@ -108,6 +112,7 @@ class _Worker:
     too_large: dict[int, bytes] = field(default_factory=dict)  # the ids of those that found no room, by number
     has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
+    deferred: deque[int] = field(default_factory=deque)  # numbers of third and further copies, up to `after`
     rounds: TokenBucket = field(default_factory=lambda: TokenBucket(STREAM_SECONDS, BURST_ROUNDS))
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)  # one at a time takes from the list
 
@@ -158,6 +163,8 @@ class ReplicaSender:
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
     """By the number of a single copy: when its first attempt began, or its chunks were last listed (monotonic)."""
+    _first_hosts: dict[bytes, str] = field(default_factory=lambda: BoundedMap(4 * INTERRUPTED_COPIES))
+    """By version: the member that it was sent to first. The catalogue shows that only when the copy counts."""
     _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
     pushing: int = 0  # chunks are on their way on so many connections
 
@@ -197,11 +204,11 @@ class ReplicaSender:
                 worker.after = 0  # what was passed over until it arrives here is to be forwarded instead
             worker.own_room_bytes = room_bytes
             worker.restart_if_due(self.catalog.clock.monotonic())
-            rounds = [self._send_rounds(worker) for _ in range(ROUNDS_AT_ONCE if small else 1)]
-            # one that fails cancels no other: what that has taken from the list is not forgotten
-            ends = await asyncio.gather(*rounds, return_exceptions=True)
-            if failure := next((end for end in ends if end is not None), None):
-                raise failure
+            if not worker.after:
+                worker.deferred.clear()
+            await self._send_list(worker, with_deferred=False)
+            if worker.deferred:
+                await self._send_list(worker, with_deferred=True)
             other = member, not small
             if not (worker.waiting or other in self._busy or self._workers[other].waiting):
                 await self._finish(member)
@@ -237,23 +244,56 @@ class ReplicaSender:
                     await self.coordinators.call(member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
                 asked.update(copy.missing.number for copy in copies)
 
-    async def _send_rounds(self, worker: _Worker) -> None:
+    async def _send_list(self, worker: _Worker, *, with_deferred: bool) -> None:
+        rounds = [self._send_rounds(worker, with_deferred) for _ in range(ROUNDS_AT_ONCE if worker.small else 1)]
+        # one that fails cancels no other: what that has taken from the list is not forgotten
+        ends = await asyncio.gather(*rounds, return_exceptions=True)
+        if failure := next((end for end in ends if end is not None), None):
+            raise failure
+
+    async def _send_rounds(self, worker: _Worker, with_deferred: bool) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
         while True:
             async with worker.gate:
                 if worker.small:
                     await self._gather(worker)
+                after = worker.after
                 found = await asyncio.to_thread(self._next, worker)
+                # the whole list of an absent member would be read before each attempt
+                may_defer = found and worker.after > after and worker.member not in self.reasons
+                if with_deferred and not found:
+                    found = await asyncio.to_thread(self._next_deferred, worker)
             if not found:
                 return
             try:
-                for together in _together(self._readable(worker.member, found, partial(self._postpone, worker))):
+                copies = self._readable(worker.member, found, partial(self._postpone, worker))
+                for together in _together(self._second_copies(worker, copies) if may_defer else copies):
                     if await self._deliver(worker, together):
                         worker.silence.reset()
             except Exception:
                 for missing in found:  # first, when the member answers
                     heapq.heappush(worker.waiting, (self.catalog.clock.monotonic(), missing.number))
                 raise
+
+    def _second_copies(self, worker: _Worker, copies: Iterable[_Copy]) -> Iterator[_Copy]:
+        """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
+        reader = self.catalog.reader
+        for copy in copies:
+            store_id, version_id = copy.missing.store_id, copy.missing.version_id
+            if reader.store(store_id).replicas > 2 and len(worker.deferred) < DEFERRED_AT_MOST:
+                first = self._first_hosts.get(version_id, worker.member)
+                is_on_its_way = first != worker.member and first not in self.reasons
+                if is_on_its_way or reader.held_by_two(store_id, [version_id], set()):
+                    worker.deferred.append(copy.missing.number)
+                    continue
+                self._first_hosts[version_id] = worker.member
+            yield copy
+
+    def _next_deferred(self, worker: _Worker) -> list[MissingCopy]:
+        while numbers := [worker.deferred.popleft() for _ in range(min(worker.per_round, len(worker.deferred)))]:
+            if found := missing_copies_numbered(self.catalog.writer, worker.member, numbers, worker.own_room_bytes):
+                return found
+        return []
 
     async def _gather(self, worker: _Worker) -> None:
         """Wait for more small versions where the list ends with fewer than a round takes, and more are likely."""
