@@ -346,9 +346,10 @@ def maintain(writer: FeedWriter, now: float) -> bool:
     with writer.database.change():
         now = store_keys.time_for_keys(writer, now)
         changed = store_keys.open_wraps(writer) > 0
-        for store in writer.reader.datastores():
-            changed = writer.applier.open_waiting(store.feed_id) > 0 or changed
-            if store.owner == writer.own_domain and not writer.is_unverified(store.feed_id):
+        for store_id in writer.applier.unopened_stores():
+            changed = writer.applier.open_waiting(store_id) > 0 or changed
+        for store in writer.reader.own_datastores():
+            if not writer.is_unverified(store.feed_id):
                 changed = _maintain_own(writer, store, now) or changed
         if writer.may_publish() and (wraps := store_keys.missing_wraps(writer, now)):
             writer.publish(*wraps)
@@ -361,7 +362,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)
     # homes that hold copies, or are to, follow the feed: it says when they may be deleted
-    there = writer.reader.active_members()
+    there = writer.reader.active_domains()
     placed = copy_totals(writer.reader, "domain", store_id=store.feed_id)
     awaiting = {domain for domain, copies in placed.items() if copies.missing and domain in there}
     held_by = [
@@ -387,4 +388,4 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
 def _somebody_lost_read(writer: FeedWriter, store: DataStore, now: float) -> bool:
     """Whether the current key was wrapped for a member that may not read any more."""
     recipients = store_keys.key_recipients(writer.reader, store)
-    return not all(writer.reader.may_read(recipient, store.feed_id, now) for recipient in recipients)
+    return writer.reader.readers_among(recipients, store.feed_id, now) != recipients

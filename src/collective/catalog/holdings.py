@@ -167,8 +167,8 @@ def _unpublished(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list
 
 def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (), lost: Iterable[bytes] = ()) -> bool:
     """State what changed of a DataStore since the last statement; whether anything did. Inside a change."""
-    head = writer.reader.heads().get(store_id)
-    if head is None:
+    head = writer.reader.head(store_id).position()
+    if not head.seq:
         raise NotFound("that DataStore's feed has not arrived here yet")
     key = (store_id, writer.own_domain)
     standing = writer.database.row(
@@ -315,10 +315,12 @@ def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[
 
 
 def members_lacking_copies(writer: FeedWriter) -> list[str]:
-    """The other members that do not hold something placed on them; perhaps nothing that this home has to send."""
+    """The other members that lack something of this home's DataStores or their own; perhaps nothing to be sent."""
     return writer.database.column(
-        "SELECT domain FROM members WHERE domain <> ? AND NOT removed"
-        " AND EXISTS (SELECT 1 FROM missing_copies m WHERE m.domain = members.domain)",
+        "SELECT domain FROM members WHERE domain <> ?1 AND NOT removed"
+        " AND EXISTS (SELECT 1 FROM missing_copies m WHERE m.domain = members.domain)"  # spares an idle home the rest
+        " AND EXISTS (SELECT 1 FROM datastores d CROSS JOIN missing_copies m ON m.domain = members.domain"
+        " AND m.feed_id = d.feed_id WHERE d.owner IN (?1, members.domain))",
         writer.own_domain,
     )
 

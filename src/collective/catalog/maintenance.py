@@ -31,9 +31,7 @@ def maintain_settings(writer: FeedWriter, now: float) -> bool:
 
 def open_waiting(writer: FeedWriter) -> Iterator[None]:
     """Decrypt the entries whose keys came after them; one change at each step."""
-    for store_id in writer.database.column(
-        "SELECT feed_id FROM datastores JOIN feeds USING (feed_id) WHERE opened_seq < seq"
-    ):
+    for store_id in writer.applier.unopened_stores():
         while writer.applier.waits_to_be_opened(store_id):
             with writer.database.change():
                 if not writer.applier.open_waiting(store_id):

@@ -142,7 +142,7 @@ def assess(
     reader = catalog.reader
     holds_backups = store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
     counts = catalog.file_counts.of(store.feed_id, with_times=holds_backups)
-    members = reader.active_members().keys() - failed_members(catalog.writer)
+    members = reader.active_domains() - failed_members(catalog.writer)
     members -= followers_without_snapshot(catalog.writer, store)
     totals = copy_totals(reader, "domain", store_id=store.feed_id)
     held = {domain: copies.held for domain, copies in totals.items() if copies.held and domain in members}
@@ -178,10 +178,9 @@ def assess(
 def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, others: Set[str]) -> dict[str, int]:
     """How many of the `others` have each thing. Only the owner's home knows who has its keys and grants."""
     up_to_date = reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position())
-    outdated = {domain for domain, member in reader.active_members().items() if not member.is_current}
     copies = {
         _KEYS: len(others) if key_backup(reader, store.owner) else 0,
-        _SNAPSHOT: hosted_copies(reader, store.feed_id, others, outdated),
+        _SNAPSHOT: hosted_copies(reader, store.feed_id, others, as_offered=True),
         "latest changes": len(others & {reader.own_domain, *up_to_date}),
     }
     if store.owner == reader.own_domain:

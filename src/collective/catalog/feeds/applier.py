@@ -143,6 +143,10 @@ class EntryApplier:
             return apply_member_operation(self.database, owner, operation, header, self.reader.own_domain)
         return apply_root_operation(self.database, operation, header.seq, self.federation_domain, self.root_certificate)
 
+    def unopened_stores(self) -> list[bytes]:
+        """The DataStores with entries that are not decrypted."""
+        return self.database.column("SELECT feed_id FROM datastores JOIN feeds USING (feed_id) WHERE opened_seq < seq")
+
     def open_waiting(self, store_id: bytes) -> int:
         """Apply encrypted parts in order, as far as their keys are here; returns how many. One slice at a time."""
         feed = self.reader.feed(store_id)

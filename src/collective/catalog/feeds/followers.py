@@ -24,8 +24,8 @@ def followers_ahead(writer: FeedWriter, store: DataStore) -> list[str]:
 def followers_without_snapshot(writer: FeedWriter, store: DataStore) -> set[str]:
     """Connected members whose feed of a removed member's DataStore ends before the snapshot. They can neither check nor
     serve the copies that they stated before they lost their database."""
-    reader, feed, now = writer.reader, writer.reader.feed(store.feed_id), writer.clock.wall()
-    if feed is None or store.owner not in reader.removed_members():
+    reader, now = writer.reader, writer.clock.wall()
+    if store.owner not in reader.removed_members() or (feed := reader.feed(store.feed_id)) is None:
         return set()
     behind = (domain for domain, (_, seq) in _present_heads(writer, store).items() if seq < feed.dropped_seq)
     return {domain for domain in behind if reader.may_follow(domain, store, now)}

@@ -64,8 +64,10 @@ class Responses:
     def note_heads(self, domain: str, heads: Iterable[feed_pb2.FeedHead]) -> None:
         """What a member reported of how far it is."""
         for head in heads:
-            key = (domain, head.feed_id)
-            self.heads[key] = max(self.heads.get(key, 0), head.head.seq)
+            self.note_seq(domain, head.feed_id, head.head.seq)
+
+    def note_seq(self, domain: str, feed_id: bytes, seq: int) -> None:
+        self.heads[domain, feed_id] = max(self.heads.get((domain, feed_id), 0), seq)
 
 
 def find_unverified(writer: FeedWriter) -> None:

@@ -43,9 +43,11 @@ def wrap_for(store_id: bytes, key: bytes, recipient: str, recipient_key: bytes) 
 
 def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tuple[str, bytes]]:
     """(domain, wrapping key) of every member that may read a DataStore now and whose member record has a key."""
-    for domain, member in writer.reader.active_members().items():
+    members = writer.reader.active_members()
+    readers = writer.reader.readers_among(members, store.feed_id, now)
+    for domain, member in members.items():
         key = member.record.wrapping_key if member.record is not None else b""
-        if is_wrapping_key(key) and writer.reader.may_read(domain, store.feed_id, now):
+        if is_wrapping_key(key) and domain in readers:
             yield domain, key
 
 

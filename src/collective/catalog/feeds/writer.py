@@ -234,8 +234,9 @@ class FeedWriter:
 
     def own_heads(self) -> dict[bytes, feed_pb2.Position]:
         """Feed id -> head, of the verified feeds that this home writes."""
-        heads = self.reader.heads()
-        return {feed: head for feed, head in heads.items() if self.is_own(feed) and not self.is_unverified(feed)}
+        rows = self.database.rows("SELECT feed_id, kind, owner FROM feeds WHERE seq > 0")
+        own = [feed for feed, kind, owner in rows if self.writes(kind, owner) and not self.is_unverified(feed)]
+        return {feed: self.reader.head(feed).position() for feed in own}
 
     def entries_beyond(
         self, feed_id: bytes, theirs: feed_pb2.Position | None, *, max_bytes: int = 1 << 20, max_entries: int = 1024

@@ -22,7 +22,7 @@ from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import ParsedEntry, decode, decrypt_part, decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
-from collective.catalog.permissions import Verdict, counts_in, judge
+from collective.catalog.permissions import Verdict, counts_in, judge, path_covers
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.root_feed import RootFeed, read_root_feed
 from collective.catalog.tree.namespace import free_prefix
@@ -133,6 +133,10 @@ class Reader:
     def active_members(self) -> dict[str, Member]:
         """The members that were not removed, by domain, in the order of the member list."""
         return {member.domain: member for member in self.members() if not member.removed}
+
+    def active_domains(self) -> set[str]:
+        """The domains of `active_members`, without the cost of reading their records."""
+        return set(self.database.column("SELECT domain FROM members WHERE NOT removed"))
 
     def removed_members(self) -> set[str]:
         """The domains of the members that were removed."""
@@ -314,6 +318,17 @@ class Reader:
     def may_read(self, domain: str, store_id: bytes, now: float) -> bool:
         """Whether a member has the right to read a DataStore. `now` in seconds since 1970."""
         return self.may(FederatedAddress("coord", domain), feed_pb2.READ, store_id, now=now).allowed
+
+    def readers_among(self, domains: Iterable[str], store_id: bytes, now: float) -> set[str]:
+        """Those members that `may_read`, with one reading of the grants."""
+        if (store := self.find_store(store_id)) is None:
+            return set()
+        grants = [grant for grant in self.grants_of(store.owner) if path_covers(grant.path, store.path)]
+        return {
+            domain
+            for domain in set(domains) - self.removed_members()
+            if self.judge(grants, FederatedAddress("coord", domain), feed_pb2.READ, store, now=now).allowed
+        }
 
     def may_read_here(self, store_id: bytes, now: float) -> bool:
         """`may_read` of this home."""

@@ -47,14 +47,15 @@ def kept_snapshots(reader: Reader, store_id: bytes, least_base_seq: int = 0) -> 
     ]
 
 
-def hosted_copies(reader: Reader, store_id: bytes, members: Set[str], outdated: Set[str] = frozenset()) -> int | None:
+def hosted_copies(reader: Reader, store_id: bytes, members: Set[str], *, as_offered: bool = False) -> int | None:
     """How many copies these members, without the owner, have of a snapshot for the entries that are dropped here. None
-    while none are dropped: a recovery needs no snapshot. `outdated` members offer only the newest."""
+    while none are dropped: a recovery needs no snapshot. `as_offered`: earlier releases offer only the newest."""
     feed = reader.feed(store_id)
     if feed is None or not feed.dropped_seq:
         return None
     hosts, most = members - {feed.owner}, 0
     for snapshot in reversed(kept_snapshots(reader, store_id, feed.dropped_seq)):
         most = max(most, min(len(hosts & holders) for holders in snapshot.holders.values()))
-        hosts -= outdated
+        if as_offered:
+            hosts -= {domain for domain, member in reader.active_members().items() if not member.is_current}
     return most

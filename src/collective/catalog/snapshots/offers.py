@@ -98,7 +98,8 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
     The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`).
     """
     reader, found = writer.reader, dict[bytes, Offer]()
-    for store in reader.datastores():
+    query = "SELECT DISTINCT f.feed_id FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE s.base_seq > f.dropped_seq"
+    for store in filter(None, map(reader.find_store, writer.database.column(query))):
         feed = reader.feed(store.feed_id)
         if feed is None or feed.forked or writer.is_unverified(store.feed_id):
             continue

@@ -54,7 +54,7 @@ from collective.transfer.feeds.sync import EntryTaker, Pulled
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.discovery import Discovery
 from collective.wire import control_pb2
-from collective.wire.feed_pb2 import FeedHead, Position
+from collective.wire.feed_pb2 import Position
 from collective.wire.gossip_pb2 import SignedGossip
 
 ANSWER_SECONDS = 0.002  # the answer to a commit goes first: the writer thread would delay it by half a millisecond
@@ -241,10 +241,11 @@ class GossipDriver:
         return view, moved
 
     def _take_view(self, view: View) -> None:
+        responses = self._catalog.writer.member_responses
         for domain, peer in self._engine.membership.peers.items():
             if peer.compared:  # entries are dropped when all members are past them
-                heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in peer.known.items()]
-                self._catalog.writer.member_responses.note_heads(domain, heads)
+                for feed, (_, seq) in peer.known.items():
+                    responses.note_seq(domain, feed, seq)
         self._parts.keys.view = view
         self._view_due = self._clock.monotonic() + RIGHTS_SECONDS
 

@@ -90,10 +90,8 @@ def read_view(reader: Reader, now: float) -> View:
 
 def read_heads(reader: Reader) -> dict[bytes, Head]:
     """Every feed that is here."""
-    return {
-        feed: Head(position.epoch_number, position.epoch_id, position.seq, position.hash)
-        for feed, position in reader.heads().items()
-    }
+    rows = reader.database.rows("SELECT feed_id, epoch_number, epoch_id, seq, hash FROM feeds WHERE seq > 0")
+    return {feed: Head(*head) for feed, *head in rows}
 
 
 def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[Moved]:

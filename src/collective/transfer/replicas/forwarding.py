@@ -187,7 +187,9 @@ class Elsewhere:
                 return await client.present(chunks)
         return set()
 
-    def _client(self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0, *, redials: bool = True) -> NodeClient:
+    def _client(
+        self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0, *, redials: bool = True
+    ) -> NodeClient:
         async def dial(
             address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
         ) -> DataConnection:

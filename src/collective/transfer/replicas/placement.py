@@ -201,7 +201,7 @@ class PlacementRetry:
         reader, writer = self.catalog.reader, self.catalog.writer
         copies = copy_totals(reader, "domain", store_id=store_id)
         target = reader.store(store_id).replicas, set(reader.active_members()), gone, full
-        inputs = reader.heads().get(store_id), target, copies, count_missed(writer)
+        inputs = reader.head(store_id), target, copies, count_missed(writer)
         if self._on_target.get(store_id) == inputs:
             return []
         short = versions_off_target(

@@ -242,7 +242,7 @@ class ReplicaReceiver:
                 await self._state(sender, request.store_id, wanted, pages)
         feed_id = self.catalog.writer.own_member_feed()
         reply = control_pb2.CompleteCopyReply(
-            head=feed_pb2.FeedHead(feed_id=feed_id, head=self.catalog.reader.heads()[feed_id])
+            head=feed_pb2.FeedHead(feed_id=feed_id, head=self.catalog.reader.head(feed_id).position())
         )
         if len(completed) > 1:
             reply.answers.extend(answers)

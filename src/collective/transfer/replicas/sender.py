@@ -472,7 +472,7 @@ class ReplicaSender:
             version_id=first.missing.version_id,
             layout_hash=first.layout_hash,
             sealed_bytes=first.lacking_bytes,
-            head=self.catalog.reader.heads()[store_id],
+            head=self.catalog.reader.head(store_id).position(),
             several_nodes=not others and sum(size for _, size in first.chunks) > SMALL_BYTES,
             others=[
                 control_pb2.OfferedCopy(

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import inode_numbers
+from collective.catalog.permissions import path_covers
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
@@ -46,7 +47,7 @@ class NumberStock:
         if not self._pause.is_over(now, (self.catalog.reader.settings_counter(), lives)):
             return
         self._pause.begin(now)
-        for store in stores:
+        for store in self._with_write_grants(stores):
             is_due = self._not_before.get(store.feed_id, 0.0) <= self.catalog.clock.monotonic()
             if is_due and self._runs_low(store, STOCK_COUNT) and self.may_write(store, None):
                 await self._try_fetch(store)
@@ -94,6 +95,14 @@ class NumberStock:
         ).allowed
 
     # ------------------------------------------------------------ inside
+
+    def _with_write_grants(self, stores: list[DataStore]) -> list[DataStore]:
+        """Those in which any member may write. Most are shared for reading, and cost no query of their own."""
+        paths = {
+            owner: [grant.path for grant in self.catalog.reader.grants_of(owner) if feed_pb2.WRITE in grant.rights]
+            for owner in {store.owner for store in stores}
+        }
+        return [store for store in stores if any(path_covers(path, store.path) for path in paths[store.owner])]
 
     async def _note_use(self, store: DataStore) -> None:
         """Advance the member feed, whose head reveals a restored database. Changes for another owner advance no own
