@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import io
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
@@ -143,3 +145,11 @@ def test_what_commands_say_is_one_line_each() -> None:
         if isinstance(part, ast.Constant) and isinstance(part.value, str) and "\n" in part.value
     ]
     assert broken == []
+
+
+def test_unbuffered_output_that_is_cut_short_is_an_error(tmp_path: Path) -> None:
+    words = ["prlimit", "--fsize=100", sys.executable, "-B", "-u", "-m", "collective.cli.main", "--help"]
+    with (tmp_path / "output").open("wb") as output:
+        done = subprocess.run(words, stdout=output, stderr=subprocess.PIPE, check=False)
+    assert done.returncode
+    assert b"File too large" in done.stderr

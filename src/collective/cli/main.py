@@ -84,6 +84,9 @@ def collective(context: click.Context, home: Path | None) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and leave the process with its exit code."""
+    if isinstance(out := sys.stdout, io.TextIOWrapper) and out is sys.__stdout__ and isinstance(out.buffer, io.FileIO):
+        # with PYTHONUNBUFFERED, Python drops the rest of a write that a signal or a full disk cuts short
+        sys.stdout = os.fdopen(out.fileno(), "w", buffering=1, encoding=out.encoding, errors=out.errors, closefd=False)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
             stream.reconfigure(errors="backslashreplace")  # names may have letters that this terminal cannot show

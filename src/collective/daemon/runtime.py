@@ -65,7 +65,7 @@ class LogObserver(Observer):
         text = _event_line(name, severity, fields)
         with contextlib.suppress(OSError):  # a full disk loses lines and nothing else
             if not self._for_people:
-                print(text, file=self._stream, flush=True)
+                print(f"{text}\n", end="", file=self._stream, flush=True)  # one write: threads and children share it
             elif severity in ("warning", "error"):
                 print(f"{severity}: {printable(Logged('', '', name, fields).text)}", file=self._stream, flush=True)
         if self._kept is not None:
