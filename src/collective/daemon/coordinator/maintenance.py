@@ -4,6 +4,7 @@ its keys, the configured DataStores."""
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
@@ -32,7 +33,8 @@ from collective.wire import feed_pb2, lane_pb2
 
 STATEMENT_SECONDS = 1.0  # between two statements of a host: each is an entry here and a commit everywhere …
 FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
-SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change
+SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change …
+SETTINGS_COST_FACTOR, SETTINGS_MOST_SECONDS = 1000, 30.0  # … or so many times its CPU time, with many DataStores
 NODE_STATUS_SECONDS = 10.0
 OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
 NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
@@ -114,8 +116,10 @@ class Maintenance:
             changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
             now = self._now()
             if self._settings_pause.is_over(now, self._settings_state()) or changed:
+                began = time.thread_time()
                 changed = maintenance.maintain_settings(self._catalog.writer, self._catalog.clock.wall()) or changed
-                self._settings_pause.begin(now)
+                cost_seconds = 0.0 if changed else time.thread_time() - began
+                self._settings_pause.begin(now, min(SETTINGS_COST_FACTOR * cost_seconds, SETTINGS_MOST_SECONDS))
             lazily, waits = now < self._statement_due, now < self._further_statement_due
             if holdings.restate_holdings(self._catalog.writer, lazily=lazily, as_first_host=waits):
                 self._statement_due = now + STATEMENT_SECONDS
