@@ -136,8 +136,13 @@ class DataConnection(asyncio.BufferedProtocol):
 
     @property
     def received_bytes(self) -> int:
-        """Of all bodies so far."""
-        return self._reader.body_bytes
+        """So far, also those that TCP and TLS have not passed on yet."""
+        return self._silence.current(self._reader.body_bytes).arrived_bytes
+
+    @property
+    def quiet_seconds(self) -> float:
+        """Since it was opened, or more arrived than answers to pings."""
+        return self._loop.time() - self._silence.current(self._reader.body_bytes).flowed_at
 
     @property
     def is_receiving(self) -> bool:

@@ -28,10 +28,13 @@ SILENT_SECONDS = 1.0
 LOST_SECONDS = 3.0
 LOOK_SECONDS = 0.25  # while it is silent: it may speak again
 TICK_SECONDS = 0.02  # the kernel's times are no more exact
+FLOWING_BYTES = 4096  # more than the answers to pings, which a node with a hung disk still sends
+PACKET_BYTES = 1400
 
-_TCP_INFO_BYTES = 160
+_TCP_INFO_BYTES = 232
 # offsets in Linux' struct tcp_info
 _UNACKED, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 52, 56, 68, 120, 144
+_RECEIVED, _OUT_OF_ORDER = 128, 224  # the second since Linux 5.4
 
 
 class Step(Enum):
@@ -46,13 +49,16 @@ class Step(Enum):
 @dataclass(frozen=True, slots=True)
 class TcpReport:
     """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far, the
-    last of them `taken_seconds` ago or earlier. `quiet_seconds`: since the last packet with data arrived."""
+    last of them `taken_seconds` ago or earlier. `quiet_seconds`: since the last packet with data arrived in order.
+    `received_bytes`: in order, so far. `early_packets`: that arrived behind a lost one, so far."""
 
     under_way: bool = False
     taken_bytes: int = 0
     round_trip_seconds: float | None = None
     taken_seconds: float = 0.0
     quiet_seconds: float = math.inf
+    received_bytes: int = 0
+    early_packets: int = 0
 
 
 NOTHING_KNOWN = TcpReport()
@@ -66,10 +72,13 @@ def report_of(connection: Any) -> TcpReport:
             struct.unpack_from("=I", tcp_info, at)[0]
             for at in (_UNACKED, _NOT_SENT, _LAST_DATA, _LAST_ACK, _ROUND_TRIP)
         )
-        (taken,) = struct.unpack_from("=Q", tcp_info, _ACKNOWLEDGED)
+        taken, received = (struct.unpack_from("=Q", tcp_info, at)[0] for at in (_ACKNOWLEDGED, _RECEIVED))
+        (early,) = struct.unpack_from("=I", tcp_info.ljust(_TCP_INFO_BYTES, b"\0"), _OUT_OF_ORDER)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
-    return TcpReport(bool(unacked or not_sent), taken, round_trip / 1e6 or None, last_ack / 1e3, last_data / 1e3)
+    return TcpReport(
+        bool(unacked or not_sent), taken, round_trip / 1e6 or None, last_ack / 1e3, last_data / 1e3, received, early
+    )
 
 
 class Silence:
@@ -80,7 +89,11 @@ class Silence:
         self.is_silent = False
         self._since = -math.inf  # the last sign of life, or when the waiting began
         self._pinged_at: float | None = None
-        self._taken_bytes = 0
+        self._taken_bytes = self._early_packets = 0
+        self._packet_at = -math.inf  # when the last one with data arrived
+        self.arrived_bytes = 0  # so far; an estimate while a packet is missing
+        self._flowed_bytes = -FLOWING_BYTES  # the handshake counts
+        self.flowed_at = -math.inf  # when FLOWING_BYTES more had arrived
 
     @property
     def awaits_ping_answer(self) -> bool:
@@ -92,13 +105,25 @@ class Silence:
         self._since, self._pinged_at, self.is_silent = now, None, False
         return PING_SECONDS
 
+    def note(self, now: float, received_at: float, tcp: TcpReport, body_bytes: int = 0) -> None:
+        """Count what has arrived, by the kernel's numbers where it has any. TLS passes on whole records, and TCP
+        nothing behind a lost packet: either takes a second where several connections share 1 Mbit/s."""
+        quiet_seconds = tcp.quiet_seconds
+        if (early := tcp.early_packets - self._early_packets) > 0:
+            self.arrived_bytes += early * PACKET_BYTES
+            quiet_seconds = min(quiet_seconds, tcp.taken_seconds)  # the kernel times them only as acknowledgements
+        self._early_packets = tcp.early_packets
+        self._packet_at = max(self._packet_at, received_at, now - quiet_seconds - TICK_SECONDS)
+        self.arrived_bytes = max(self.arrived_bytes, tcp.received_bytes, body_bytes)
+        if self.arrived_bytes >= self._flowed_bytes + FLOWING_BYTES:
+            self._flowed_bytes, self.flowed_at = self.arrived_bytes, self._packet_at
+
     def look(self, now: float, received_at: float, tcp: TcpReport) -> tuple[Step, float]:
         """What to do, and in how many seconds to look again. `received_at`: when bytes came last."""
         moved = tcp.under_way and tcp.taken_bytes != self._taken_bytes
         self._taken_bytes = tcp.taken_bytes
-        # TLS passes on whole records, and 16 KiB take a second where several connections share 1 Mbit/s
-        received_at = max(received_at, now - tcp.quiet_seconds - TICK_SECONDS)
-        alive_at = max(received_at, now - tcp.taken_seconds) if moved else received_at
+        self.note(now, received_at, tcp)
+        alive_at = max(self._packet_at, now - tcp.taken_seconds) if moved else self._packet_at
         if alive_at > self._since:
             self._since, self._pinged_at, self.is_silent = alive_at, None, False
         if self._pinged_at is None:
@@ -142,6 +167,11 @@ class SilenceWatch:
     @property
     def is_silent(self) -> bool:
         return self._silence.is_silent
+
+    def current(self, body_bytes: int) -> Silence:
+        """The state, with all counted that has arrived by now."""
+        self._silence.note(self._loop.time(), self._received_at(), report_of(self.socket), body_bytes)
+        return self._silence
 
     def begin(self) -> None:
         """A call begins to wait; others may wait already."""

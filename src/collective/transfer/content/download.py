@@ -1,9 +1,8 @@
-"""Reads a version's plain bytes from its holders: tickets in advance, failover inside the call, hedged requests.
+"""Reads a version's plain bytes from its holders: tickets in advance, failover inside the call.
 
 Holders are asked in order: this home's own, then by how they behaved. A holder that fails or sends bytes that do not
-verify is replaced by the next at once. One that is silent for several times its usual answer stays asked, but the next
-is asked too, and the first good answer counts. A distant one whose bytes are arriving is not silent, only slow: see
-`holder_speeds`. Only when all have failed the reader gets an error, with each reason.
+verify is replaced by the next at once. One that is late stays asked, but the next is asked too (`hedging`), and the
+first good answer counts. Only when all have failed the reader gets an error, with each reason.
 Nothing unverified is ever written to the reader's memory.
 """
 
@@ -16,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from collective.catalog import VersionReference
 from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, room_for
@@ -39,11 +38,12 @@ from collective.core.tasks import Tasks, end_all, finish_in_thread
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
-from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENTS, Holder, VersionFacts
+from collective.transfer.content.hedging import SILENT, HedgedRequest
+from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, VersionFacts
 from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
-from collective.transfer.content.short_reads import LOOK_SECONDS, ShortReads
+from collective.transfer.content.short_reads import ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.version_holders import VersionHolders
@@ -59,7 +59,6 @@ MOST_ASKING = 256  # requests for tickets: a holder that is slower than the firs
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
-FLOWING_SECONDS, FLOWING_BYTES = 0.7, 4096  # a distant holder that sends less in that time is silent
 ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # more than anybody asks for at a time
@@ -73,10 +72,6 @@ class _Answer(NamedTuple):
     domain: str
     hashes: bytes
     encrypted: memoryview
-
-
-_Reading = asyncio.Task[tuple[_Answer, mmap.mmap]]
-_Call = TypeVar("_Call", _Reading, asyncio.Task[None])  # for bytes, or for a ticket
 
 
 @dataclass
@@ -103,7 +98,7 @@ class Fetcher:
         self.absences = Absences(self.clock)
         self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes, self.end_back_off)
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
-        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
+        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason=SILENT))
         self._asking: deque[asyncio.Task[None]] = deque()
         self._checks = Tasks()
         self.failed_at = BoundedMap[bytes, tuple[int, int, int]](MOST_FAILURES)  # version -> chunk, segment, bytes
@@ -269,7 +264,8 @@ class VersionSource:
         if not with_content or tasks[0].done() or (rate := self._fetcher.rate_of(holders[0].domain)) is None:
             return
         # a bare ticket is quicker, and the reader would ask again for the bytes that are on their way with the other
-        if await self._wait_or_hedge({tasks[0]: holders[0]}, holders[1], self._pages.chunk(0)):
+        request = HedgedRequest(self._fetcher, self._holders, self._pages.chunk(0))
+        if await request.wait({tasks[0]: holders[0]}, holders[1]) is None:
             self._note_wait(holders[0], rate, began, self._pages.chunk(0))
 
     def prepare_with(self, ahead: TicketAhead) -> None:
@@ -299,7 +295,8 @@ class VersionSource:
         except CollectiveError as error:
             self._fetcher.failed(holder, error)
         else:
-            self._fetcher.rate_of(holder.domain)  # before the first bytes are asked for
+            if self._fetcher.rate_of(holder.domain):  # before the first bytes are asked for
+                holder.expect_round_trip()
             self._learn(holder.domain, opened, opened.sealed)
             opened.sealed = b""
 
@@ -487,77 +484,12 @@ class VersionSource:
             await self._from_holders(chunk, first, out)
 
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
-        """Ask one holder after the other, and the next one early while those that were asked are silent."""
-        waiting, read = self._holders.all(), partial(self._read, chunk, first, len(out))
-        running: dict[_Reading, Holder] = {}
-        failures: dict[str, CollectiveError] = {}  # by member
-        are_silent = False  # those that are running
-        hedged: set[str] = set()  # members that were silent during this read
-
-        def failed(holder: Holder, error: CollectiveError) -> None:
-            failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
-            self._fetcher.failed(holder, error, chunk)
-
-        try:
-            while waiting or running:
-                if len(waiting) == 1 and not running:  # no holder is left who could overtake it: no task is needed
-                    try:
-                        return await self._accept(*await read(waiting[0]), chunk, first, out)
-                    except CollectiveError as error:
-                        failed(waiting[0], error)
-                        break
-                if not running or are_silent:
-                    holder = waiting.pop(0)
-                    running[asyncio.create_task(read(holder))] = holder
-                if waiting:
-                    done = await self._wait_or_hedge(running, waiting[0], chunk)
-                else:
-                    done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-                if are_silent := not done:
-                    hedged.update(holder.domain for holder in running.values())
-                    for holder in running.values():
-                        self._fetcher.back_off(holder, "it is silent")
-                for task in done:
-                    holder = running.pop(task)
-                    try:
-                        await self._accept(*task.result(), chunk, first, out)
-                    except CollectiveError as error:
-                        failed(holder, error)
-                        continue
-                    if holder.domain in hedged and running:  # the other one may be far slower
-                        self._fetcher.end_back_off(holder.domain)
-                    return None
-        finally:
-            for task in running:
-                task.cancel()
-        self._check_right()
-        raise self._read_error(failures)
-
-    async def _wait_or_hedge(self, running: dict[_Call, Holder], other: Holder, chunk: KnownChunk | None) -> set[_Call]:
-        """The calls that have ended; none when it is time to ask the `other` too. On a full line that would bring all
-        bytes twice. So a distant holder is waited for while it sends, answers in order, and is not known as slower."""
-        fetcher, began = self._fetcher, self._fetcher.clock.monotonic()
-        *_, last = running.values()
-        seconds = max(holder.patience_seconds for holder in running.values())
-        if (rate := fetcher.rate_of(last.domain)) is None:
-            return (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]
-        sender, flowed_at = last.sender, float("-inf")
-        counted_bytes = fetcher.connections.received_bytes(sender)
-        while True:
-            done, _ = await asyncio.wait(running, timeout=LOOK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-            if done:
-                return done
-            now, received_bytes = fetcher.clock.monotonic(), fetcher.connections.received_bytes(sender)
-            if received_bytes >= counted_bytes + FLOWING_BYTES:
-                counted_bytes, flowed_at = received_bytes, now
-            if now < began + seconds:
-                continue
-            if now > flowed_at + FLOWING_SECONDS or rate.is_overtaken(began + HEDGE_MOST_SECONDS):
-                return done
-            fetcher.speeds.waited(last.domain, began, self._holders.other_whole_copies, chunk)
-            is_slower = fetcher.speeds.fastest_first([last.domain, other.domain])[0] == other.domain
-            if is_slower and self._holders.all()[:1] == [other]:
-                return done
+        failures = await HedgedRequest(self._fetcher, self._holders, chunk).run(
+            partial(self._read, chunk, first, len(out)), lambda read: self._accept(*read, chunk, first, out)
+        )
+        if failures is not None:
+            self._check_right()
+            raise self._read_error(failures)
 
     def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
         """What a reader gets when all holders have failed."""

@@ -17,7 +17,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
-from collective.transfer.content.routes import NodeRoute, StreamRoute, TicketedConnection, WantedSegments
+from collective.transfer.content.routes import COORDINATOR, NodeRoute, StreamRoute, TicketedConnection, WantedSegments
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.upload import TICKETS_TRIED
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -207,6 +207,11 @@ class Holder:
                 self._route_of[wanted.request.chunk_id] = self._route
             return got
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the reader's memory
+
+    def expect_round_trip(self) -> None:
+        """No answer is quicker than the line, even before the first one was timed."""
+        if connection := self.connections.opened(COORDINATOR + self.domain):
+            self.latency_seconds = max(self.latency_seconds, connection.round_trip_seconds or 0.0)
 
     def answered(self, began: float) -> None:
         """The answer to a read that began then (monotonic) has arrived."""

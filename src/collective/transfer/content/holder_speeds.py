@@ -1,7 +1,8 @@
 """Finds out which distant holder sends fastest: one home has DSL, and the other fibre.
 
 1. While answers of a holder queue up, its line or the reader's is full, and what arrives is the holder's speed.
-2. Then another holder of that version is probed in the background, with about as much as arrives in a second.
+2. Then another holder of that version is probed in the background, with about as much as arrives in a second. Once
+   readers have measured that holder themselves, the probe ends.
 3. Readers ask the faster one from then on. If the reader's own line is the limit, the probe cannot win.
 4. When a speed has halved, probes are repeated soon, then ever more rarely: the last one may have met a full line, and
    the holder may recover.
@@ -9,6 +10,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from math import ceil, inf
@@ -22,7 +24,7 @@ from collective.transfer.content.version_pages import KnownChunk
 
 SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
-PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 2.0, 300.0
+PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 1.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
 MOST_PROBE_CALLS = 16  # of a round
@@ -50,7 +52,7 @@ class HolderSpeeds:
         self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
         self._changed_at = -inf  # when a speed halved or a probe won: the cause may be over soon
         self._samples: dict[str, _Sample] = {}
-        self._is_probing = False
+        self._probes: dict[str, asyncio.Task[None]] = {}  # by member: one at most
         self.tasks = Tasks()
 
     def fastest_first(self, domains: Sequence[str]) -> Sequence[str]:
@@ -64,41 +66,52 @@ class HolderSpeeds:
     ) -> None:
         """A call has waited behind other bytes from this member. One of `holders` may be probed with the chunk."""
         now, sample = self._now(), self._samples.get(domain)
-        if sample is None or since > sample.waited_until + GAP_SECONDS or self._is_probing:
+        if sample is None or since > sample.waited_until + GAP_SECONDS:
             self._samples[domain] = _Sample(now, self._received_bytes(domain), now)
         elif now - sample.began < SAMPLE_SECONDS:
             self._samples[domain] = sample._replace(waited_until=now)
         else:
-            del self._samples[domain]
-            speed = (self._received_bytes(domain) - sample.received_bytes) / (now - sample.began)
-            if speed <= 0:
-                return  # a connection was replaced, and its count is gone
-            self._speeds[domain], self._measured_at[domain] = speed, now
-            self._peaks[domain] = max(speed, self._peaks.get(domain, 0.0))
-            if speed < self._peaks[domain] / 2:
-                self._peaks[domain], self._changed_at = speed, now
-            rest_seconds = min(max((now - self._changed_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
-            due = [one for one in holders() if now - self._measured_at.get(one.domain, -inf) > rest_seconds]
-            if due and chunk is not None:
-                self._is_probing, self._measured_at[due[0].domain] = True, now
-                self.tasks.start(self._probe(due[0], chunk, speed))
+            self._samples[domain] = following = _Sample(now, self._received_bytes(domain), now)
+            speed = (following.received_bytes - sample.received_bytes) / (now - sample.began)
+            if speed > 0:  # else a connection was replaced, and its count is gone
+                self._measured(domain, speed, now)
+                if chunk is not None and not self._probes:
+                    self._probe_one(holders(), chunk, domain, now)
 
-    async def _probe(self, holder: Holder, chunk: KnownChunk, to_beat: float) -> None:
-        """The first round may wait for a connection and a disk. After a later one that is slow, no more is asked."""
-        try:
-            with suppress(CollectiveError):
-                for part in PROBE_PARTS:
-                    began = self._now()
-                    size_bytes = await _read_and_drop(holder, chunk, to_beat * PROBE_SECONDS / part)
-                    seconds = max(self._now() - began, 1e-6)
-                    if seconds > PROBE_SECONDS and part != PROBE_PARTS[0]:
-                        break
-                self._speeds[holder.domain] = size_bytes / seconds / MARGIN
-                if self._speeds[holder.domain] > to_beat:
-                    self._changed_at = self._now()
-                    self._on_faster(holder.domain)
-        finally:
-            self._is_probing = False
+    def _measured(self, domain: str, speed: float, now: float) -> None:
+        if probe := self._probes.pop(domain, None):
+            probe.cancel()  # it waits behind the readers, and keeps other holders from being probed
+        elif self._probes:  # the probe may take a part of the reader's line
+            speed = max(speed, self._speeds.get(domain, 0.0))
+        self._speeds[domain], self._measured_at[domain] = speed, now
+        self._peaks[domain] = max(speed, self._peaks.get(domain, 0.0))
+        if speed < self._peaks[domain] / 2:
+            self._peaks[domain], self._changed_at = speed, now
+
+    def _probe_one(self, holders: Iterable[Holder], chunk: KnownChunk, rival: str, now: float) -> None:
+        rest_seconds = min(max((now - self._changed_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
+        if due := [one for one in holders if now - self._measured_at.get(one.domain, -inf) > rest_seconds]:
+            holder = min(due, key=lambda one: self._measured_at.get(one.domain, -inf))
+            self._measured_at[holder.domain] = now
+            self._probes[holder.domain] = self.tasks.start(self._probe(holder, chunk, rival))
+
+    async def _probe(self, holder: Holder, chunk: KnownChunk, rival: str) -> None:
+        """The first round may wait for a connection and a disk. After a later one that is slow, no more is asked. What
+        the holder sends to readers meanwhile counts too."""
+        with suppress(CollectiveError):
+            for part in PROBE_PARTS:
+                began, before = self._now(), self._received_bytes(holder.domain)
+                size_bytes = await _read_and_drop(holder, chunk, self._speeds[rival] * PROBE_SECONDS / part)
+                seconds = max(self._now() - began, 1e-6)
+                if seconds > PROBE_SECONDS and part != PROBE_PARTS[0]:
+                    break
+            size_bytes = max(size_bytes, self._received_bytes(holder.domain) - before)
+            self._speeds[holder.domain] = size_bytes / seconds / MARGIN
+            self._samples.pop(rival, None)  # it shared the line with the probe
+            if self._speeds[holder.domain] > self._speeds[rival]:
+                self._changed_at = self._now()
+                self._on_faster(holder.domain)
+        self._probes.pop(holder.domain, None)
 
 
 async def _read_and_drop(holder: Holder, chunk: KnownChunk, wanted_bytes: float) -> int:

@@ -10,7 +10,9 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.transfer.content.holder import Holder, VersionFacts
 from collective.transfer.content.holder_speeds import HolderSpeeds
+from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.content.version_pages import KnownChunk
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
@@ -27,6 +29,14 @@ class FetcherParts(Protocol):
     clock: Clock
     backed_off: dict[str, float]
     speeds: HolderSpeeds
+
+    def rate_of(self, domain: str) -> LineRate | None: ...
+
+    def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None) -> None: ...
+
+    def back_off(self, holder: Holder, reason: str) -> None: ...
+
+    def end_back_off(self, domain: str) -> None: ...
 
 
 class VersionHolders:

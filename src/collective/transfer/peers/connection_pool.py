@@ -150,11 +150,15 @@ class ConnectionPool:
 
     def received_bytes(self, peer: str) -> int:
         """Over the present connections to a component, or to all components of a member."""
-        return sum(
-            pooled.connection.received_bytes
-            for (address, _), pooled in (*self._current.items(), *self._spares.items())
-            if peer in (address, address.partition("@")[2])
-        )
+        return sum(connection.received_bytes for connection in self._to(peer))
+
+    def quiet_seconds(self, peer: str) -> float:
+        """The least `DataConnection.quiet_seconds` of the same connections."""
+        return min((connection.quiet_seconds for connection in self._to(peer)), default=math.inf)
+
+    def _to(self, peer: str) -> list[DataConnection]:
+        every = (*self._current.items(), *self._spares.items())
+        return [pooled.connection for (address, _), pooled in every if peer in (address, address.partition("@")[2])]
 
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0

@@ -1,0 +1,99 @@
+"""Hedged requests: asks one holder after the other, and the next one early when an answer is late.
+
+A call is late after several times its holder's usual answer. A late call to a near holder is hedged at once. One to a
+distant holder may wait for a full line, over which a hedge would bring all bytes twice. It is hedged only if the holder
+
+    is silent    none of its bytes arrive (`net/data/silence`)
+    is stuck     it answers much later calls (`line_rate`)
+    is slower    than the next one (`holder_speeds`)
+
+The caller supplies the calls: nothing here touches a socket or a buffer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import TypeVar
+
+from collective.core.errors import CollectiveError
+from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
+from collective.transfer.content.short_reads import LOOK_SECONDS
+from collective.transfer.content.version_holders import FetcherParts, VersionHolders
+from collective.transfer.content.version_pages import KnownChunk
+
+QUIET_SECONDS = 0.7  # TCP sends a lost packet again sooner, also through a router's full buffer
+SILENT, STUCK, SLOWER = "it is silent", "it answers only later reads", "another one is faster"
+Answer = TypeVar("Answer")
+
+
+@dataclass(slots=True)
+class HedgedRequest:
+    """One request to the holders of a version; `chunk` is what it asks for, if that is known."""
+
+    fetcher: FetcherParts
+    holders: VersionHolders
+    chunk: KnownChunk | None
+
+    async def run(
+        self, ask: Callable[[Holder], Coroutine[object, object, Answer]], accept: Callable[[Answer], Awaitable[None]]
+    ) -> dict[str, CollectiveError] | None:
+        """None once `accept`, which gets one answer at a time, has taken one; else what was raised, by member."""
+        waiting = self.holders.all()
+        running: dict[asyncio.Task[Answer], Holder] = {}
+        failures: dict[str, CollectiveError] = {}
+        reason = None  # to ask the next holder early
+        hedged: set[Holder] = set()
+
+        async def succeeds(holder: Holder, answer: Awaitable[Answer]) -> bool:
+            try:
+                await accept(await answer)
+            except CollectiveError as error:
+                failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
+                self.fetcher.failed(holder, error, self.chunk)
+                return False
+            return True
+
+        try:
+            while waiting or running:
+                if reason or not running:
+                    holder = waiting.pop(0)
+                    if not waiting and not running:  # no holder could overtake it: no task is needed
+                        return None if await succeeds(holder, ask(holder)) else failures
+                    running[asyncio.create_task(ask(holder))] = holder
+                reason = await self.wait(running, waiting[0] if waiting else None)
+                if reason in (SILENT, STUCK):
+                    hedged.update(running.values())
+                    for holder in running.values():
+                        self.fetcher.back_off(holder, reason)
+                for task in [task for task in running if task.done()]:
+                    if await succeeds(holder := running.pop(task), task):
+                        if holder in hedged and running:  # the other one may be far slower
+                            self.fetcher.end_back_off(holder.domain)
+                        return None
+        finally:
+            for task in running:
+                task.cancel()
+        return failures
+
+    async def wait(self, running: dict[asyncio.Task[Answer], Holder], other: Holder | None) -> str | None:
+        """None as soon as a call has ended; else why it is time to ask the `other` too."""
+        *_, last = running.values()
+        asked_at = self.fetcher.clock.monotonic()
+        seconds = max(holder.patience_seconds for holder in running.values()) if other else None
+        while not (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
+            if other and (reason := self._reason_to_hedge(last, asked_at, other)):
+                return reason
+            seconds = LOOK_SECONDS
+        return None
+
+    def _reason_to_hedge(self, late: Holder, asked_at: float, other: Holder) -> str | None:
+        rate, speeds = self.fetcher.rate_of(late.domain), self.fetcher.speeds
+        if rate is None or self.fetcher.connections.quiet_seconds(late.sender) > QUIET_SECONDS:
+            return SILENT
+        if rate.is_overtaken(asked_at + HEDGE_MOST_SECONDS):
+            return STUCK
+        speeds.waited(late.domain, asked_at, self.holders.other_whole_copies, self.chunk)
+        is_slower = speeds.fastest_first([late.domain, other.domain])[0] == other.domain
+        return SLOWER if is_slower and self.holders.all()[:1] == [other] else None
