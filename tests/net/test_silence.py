@@ -83,6 +83,32 @@ def test_packets_of_an_unfinished_tls_record_are_a_sign_of_life() -> None:
     assert not steps(Silence(), 0.0, 60.0, -1.0, TcpReport(quiet_seconds=0.2))
 
 
+def test_packets_behind_a_lost_one_are_a_sign_of_life_and_count_once() -> None:
+    silence = Silence()
+    silence.begin(0.0)
+    for now in range(1, 6):
+        assert silence.look(now, 0.0, TcpReport(quiet_seconds=now, early_packets=10 * now))[0] is Step.WAIT
+        assert silence.flowed_at == pytest.approx(now, abs=0.05)
+    silence.note(6.0, 6.0, TcpReport(received_bytes=51 * 1448, early_packets=50))
+    assert silence.arrived_bytes == 51 * 1448
+
+
+def test_a_handshake_counts_as_flowing_bytes_and_answers_to_pings_do_not() -> None:
+    silence = Silence()
+    for now in range(20):
+        silence.note(now, now, TcpReport(received_bytes=2000 + 50 * now))
+    assert silence.flowed_at == 0
+
+
+def test_the_kernel_counts_bytes_that_were_not_read_yet() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        with server.accept()[0] as accepted:
+            client.sendall(bytes(5000))
+            accepted.recv(5000, socket.MSG_PEEK | socket.MSG_WAITALL)
+            report = report_of(accepted)
+        assert (report.received_bytes, report.early_packets) == (5000, 0)
+
+
 def test_whatever_comes_and_goes() -> None:
     """It is given up 3 to 4.1 s after the last that was heard."""
     for seed in range(300):

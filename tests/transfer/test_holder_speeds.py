@@ -13,7 +13,7 @@ from support.nodes import World, copy
 
 from collective.core.errors import Unreachable
 from collective.core.layout import SEGMENT_BYTES
-from collective.transfer.content import download
+from collective.transfer.content import hedging
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.holder_speeds import PROBE_AGAIN_SECONDS, HolderSpeeds
 
@@ -93,6 +93,18 @@ async def test_readers_return_soon_after_a_dip() -> None:
     assert lines.winners == ["carol", "alice"]
 
 
+async def test_a_probe_that_waits_behind_readers_does_not_keep_them_from_returning() -> None:
+    lines = Lines(alice=10, carol=2)
+    lines.holders[1].read = lambda *place, hashes: asyncio.Event().wait()
+    for name, mbit in (("alice", 10), ("alice", 0.5), ("carol", 2)):
+        lines.speeds.waited(name, lines.now, list, None)
+        lines.now += 2
+        lines.sent[name] += 2 * mbit * MBIT
+        lines.speeds.waited(name, 0, lambda: lines.holders, Mock(size_bytes=8 << 20) if mbit < 10 else None)
+    await lines.speeds.tasks.ended(5)
+    assert lines.winners == ["alice"]
+
+
 async def test_a_line_that_keeps_up_causes_no_probe() -> None:
     lines = Lines(alice=10, carol=100)
     assert await lines.read(60, pause_seconds=1) == "alice"
@@ -108,8 +120,8 @@ async def test_when_a_late_distant_holder_is_overtaken(
     await copy(world, alice, bob)
     fetcher, looks, answers, real_read = world.fetcher(), count(), asyncio.Event(), Holder.read
 
-    def received_bytes(peer: str) -> int:
-        if (look := next(looks)) == 10:
+    def quiet_seconds(peer: str) -> float:
+        if next(looks) == 10:
             answers.set()
         if alice_is.startswith("answering later reads"):
             rate, later = fetcher.rates[alice.domain], fetcher.clock.monotonic() + 10
@@ -117,10 +129,10 @@ async def test_when_a_late_distant_holder_is_overtaken(
         if alice_is == "backed off by another read":
             fetcher.back_off(Mock(domain=alice.domain), "it is silent")
         if alice_is == "sending tickets" and peer == alice.location.address:
-            return 0
+            return 1
         if alice_is == "slower":
             fetcher.speeds._speeds = {alice.domain: 1, bob.domain: 2}
-        return 0 if alice_is == "silent" else look * download.FLOWING_BYTES
+        return 1 if alice_is == "silent" else 0
 
     async def read(holder: Holder, *place, **options):
         if holder.domain == alice.domain:
@@ -128,16 +140,17 @@ async def test_when_a_late_distant_holder_is_overtaken(
         return await real_read(holder, *place, **options)
 
     world.is_far = lambda domain: True
-    monkeypatch.setattr(download, "LOOK_SECONDS", 0.001)
+    monkeypatch.setattr(hedging, "LOOK_SECONDS", 0.001)
     monkeypatch.setattr(Holder, "read", read)
     monkeypatch.setattr(Holder, "patience_seconds", 0.001)
-    monkeypatch.setattr(fetcher.connections, "received_bytes", received_bytes)
+    monkeypatch.setattr(fetcher.connections, "quiet_seconds", quiet_seconds)
     assert await world.read_all(fetcher) == content
     server = alice if alice_is in WAITED_FOR else bob
     monkeypatch.undo()
     assert fetcher.served == {server.domain: len(content)}
     for peer in (server.domain, server.location.address):
         assert fetcher.connections.received_bytes(peer) > len(content)
+        assert 0 <= fetcher.connections.quiet_seconds(peer) < 60
     await fetcher.close()
 
 
@@ -150,10 +163,10 @@ async def test_a_bare_ticket_overtakes_first_bytes_only_if_none_arrive(
     await copy(world, alice, bob)
     fetcher, looks, answers = world.fetcher(), count(), asyncio.Event()
 
-    def received_bytes(peer: str) -> int:
-        if (look := next(looks)) == 10 and is_sending:
+    def quiet_seconds(peer: str) -> float:
+        if next(looks) == 10 and is_sending:
             answers.set()
-        return is_sending * look * download.FLOWING_BYTES
+        return 0 if is_sending else 1
 
     async def open_version(domain: str, *version, with_content: bool):
         ticket = world.ticket(alice if domain == alice.domain else bob)
@@ -162,8 +175,8 @@ async def test_a_bare_ticket_overtakes_first_bytes_only_if_none_arrive(
             ticket.sealed = bytes(1016)
         return ticket
 
-    world.is_far, world.open, fetcher.connections.received_bytes = lambda domain: True, open_version, received_bytes
-    monkeypatch.setattr(download, "LOOK_SECONDS", 0.001)
+    world.is_far, world.open, fetcher.connections.quiet_seconds = lambda domain: True, open_version, quiet_seconds
+    monkeypatch.setattr(hedging, "LOOK_SECONDS", 0.001)
     monkeypatch.setattr(Holder, "patience_seconds", 0.001)
     assert (await fetcher.open(world.reference())).at_hand_bytes == 1000 * is_sending
     await fetcher.close()

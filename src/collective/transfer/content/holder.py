@@ -50,6 +50,14 @@ class VersionFacts(Protocol):
     def may_read_here(self, store_id: bytes, now: float) -> bool: ...
 
 
+def _reason_to_report(earlier: CollectiveError, later: CollectiveError) -> CollectiveError:
+    """Of two routes that failed. A node that refused may be the one with the chunk, and a coordinator that relays is
+    late when it waits for its nodes."""
+    if isinstance(earlier, Unreachable) and isinstance(later, Unreachable) and later.message.startswith(COORDINATOR):
+        return Unreachable(f"{earlier.message}, and relaying failed too ({later.message})", earlier.hint)
+    return earlier if isinstance(earlier, Refused) else later
+
+
 @dataclass(eq=False)
 class Holder:
     """Reads encrypted segments of one version from one member. All calls raise CollectiveError kinds."""
@@ -198,8 +206,7 @@ class Holder:
                     self.opened = None
                 unreached = isinstance(error, Unreachable) or (unreached and not route.stands_in)
                 needs_relay |= route is self._holding and isinstance(error, Unreachable)
-                if not isinstance(reasons[0], Refused):  # that node may be the one with the chunk
-                    reasons = [error.bare()]
+                reasons = [_reason_to_report(reasons[0], error.bare())]
                 continue
             self.answered(began)
             if opened is self.opened:
