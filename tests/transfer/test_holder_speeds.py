@@ -102,7 +102,7 @@ async def test_a_probe_that_waits_behind_readers_does_not_keep_them_from_returni
         lines.sent[name] += 2 * mbit * MBIT
         lines.speeds.waited(name, 0, lambda: lines.holders, Mock(size_bytes=8 << 20) if mbit < 10 else None)
     await lines.speeds.tasks.ended(5)
-    assert lines.winners == ["alice"]
+    assert lines.winners == ["carol", "alice"]
 
 
 async def test_a_line_that_keeps_up_causes_no_probe() -> None:

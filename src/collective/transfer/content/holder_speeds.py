@@ -2,7 +2,7 @@
 
 1. While answers of a holder queue up, its line or the reader's is full, and what arrives is the holder's speed.
 2. Then another holder of that version is probed in the background, with about as much as arrives in a second. Once
-   readers have measured that holder themselves, the probe ends.
+   readers have found that holder faster themselves, the probe ends.
 3. Readers ask the faster one from then on. If the reader's own line is the limit, the probe cannot win.
 4. When a speed has halved, probes are repeated soon, then ever more rarely: the last one may have met a full line, and
    the holder may recover.
@@ -37,6 +37,12 @@ class _Sample(NamedTuple):
     waited_until: float
 
 
+class _Probe(NamedTuple):
+    domain: str
+    rival: str  # the member to beat
+    task: asyncio.Task[None]
+
+
 class HolderSpeeds:
     """Of one process. `received_bytes` counts what has come from a member; `on_faster` gets one whose probe won. Its
     owner cancels the `tasks`."""
@@ -52,7 +58,7 @@ class HolderSpeeds:
         self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
         self._changed_at = -inf  # when a speed halved or a probe won: the cause may be over soon
         self._samples: dict[str, _Sample] = {}
-        self._probes: dict[str, asyncio.Task[None]] = {}  # by member: one at most
+        self._probe_running: _Probe | None = None
         self.tasks = Tasks()
 
     def fastest_first(self, domains: Sequence[str]) -> Sequence[str]:
@@ -75,25 +81,28 @@ class HolderSpeeds:
             speed = (following.received_bytes - sample.received_bytes) / (now - sample.began)
             if speed > 0:  # else a connection was replaced, and its count is gone
                 self._measured(domain, speed, now)
-                if chunk is not None and not self._probes:
+                if chunk is not None and not self._probe_running:
                     self._probe_one(holders(), chunk, domain, now)
 
     def _measured(self, domain: str, speed: float, now: float) -> None:
-        if probe := self._probes.pop(domain, None):
-            probe.cancel()  # it waits behind the readers, and keeps other holders from being probed
-        elif self._probes:  # the probe may take a part of the reader's line
-            speed = max(speed, self._speeds.get(domain, 0.0))
+        if probe := self._probe_running:
+            if domain != probe.domain:  # the probe may take a part of the reader's line
+                speed = max(speed, self._speeds.get(domain, 0.0))
+            elif speed > self._speeds[probe.rival]:  # it waits behind the readers, and delays the next probe
+                probe.task.cancel()
+                self._probe_running, self._changed_at = None, now
+                self._on_faster(domain)
         self._speeds[domain], self._measured_at[domain] = speed, now
         self._peaks[domain] = max(speed, self._peaks.get(domain, 0.0))
         if speed < self._peaks[domain] / 2:
             self._peaks[domain], self._changed_at = speed, now
 
     def _probe_one(self, holders: Iterable[Holder], chunk: KnownChunk, rival: str, now: float) -> None:
-        rest_seconds = min(max((now - self._changed_at) / 2, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
+        rest_seconds = min(max((now - self._changed_at) / 4, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
         if due := [one for one in holders if now - self._measured_at.get(one.domain, -inf) > rest_seconds]:
             holder = min(due, key=lambda one: self._measured_at.get(one.domain, -inf))
             self._measured_at[holder.domain] = now
-            self._probes[holder.domain] = self.tasks.start(self._probe(holder, chunk, rival))
+            self._probe_running = _Probe(holder.domain, rival, self.tasks.start(self._probe(holder, chunk, rival)))
 
     async def _probe(self, holder: Holder, chunk: KnownChunk, rival: str) -> None:
         """The first round may wait for a connection and a disk. After a later one that is slow, no more is asked. What
@@ -107,11 +116,12 @@ class HolderSpeeds:
                     break
             size_bytes = max(size_bytes, self._received_bytes(holder.domain) - before)
             self._speeds[holder.domain] = size_bytes / seconds / MARGIN
-            self._samples.pop(rival, None)  # it shared the line with the probe
+            if size_bytes / seconds > self._speeds[rival] / 4:  # it may have taken much of the reader's line
+                self._samples.pop(rival, None)
             if self._speeds[holder.domain] > self._speeds[rival]:
                 self._changed_at = self._now()
                 self._on_faster(holder.domain)
-        self._probes.pop(holder.domain, None)
+        self._probe_running = None
 
 
 async def _read_and_drop(holder: Holder, chunk: KnownChunk, wanted_bytes: float) -> int:
