@@ -28,6 +28,8 @@ PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 1.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
 MOST_PROBE_CALLS = 16  # of a round
+REST_SHARE = 0.25  # of the time since the last change: between two probes
+DISTURBING_SHARE = 0.25  # of the speed to beat: a faster probe may have slowed the readers down
 MARGIN = 1.2  # a probe has to be so many times as fast
 
 
@@ -73,16 +75,19 @@ class HolderSpeeds:
         """A call has waited behind other bytes from this member. One of `holders` may be probed with the chunk."""
         now, sample = self._now(), self._samples.get(domain)
         if sample is None or since > sample.waited_until + GAP_SECONDS:
-            self._samples[domain] = _Sample(now, self._received_bytes(domain), now)
+            self._begin_sample(domain)
         elif now - sample.began < SAMPLE_SECONDS:
             self._samples[domain] = sample._replace(waited_until=now)
         else:
-            self._samples[domain] = following = _Sample(now, self._received_bytes(domain), now)
-            speed = (following.received_bytes - sample.received_bytes) / (now - sample.began)
+            speed = (self._begin_sample(domain).received_bytes - sample.received_bytes) / (now - sample.began)
             if speed > 0:  # else a connection was replaced, and its count is gone
                 self._measured(domain, speed, now)
                 if chunk is not None and not self._probe_running:
                     self._probe_one(holders(), chunk, domain, now)
+
+    def _begin_sample(self, domain: str) -> _Sample:
+        self._samples[domain] = _Sample(now := self._now(), self._received_bytes(domain), now)
+        return self._samples[domain]
 
     def _measured(self, domain: str, speed: float, now: float) -> None:
         if probe := self._probe_running:
@@ -98,7 +103,7 @@ class HolderSpeeds:
             self._peaks[domain], self._changed_at = speed, now
 
     def _probe_one(self, holders: Iterable[Holder], chunk: KnownChunk, rival: str, now: float) -> None:
-        rest_seconds = min(max((now - self._changed_at) / 4, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
+        rest_seconds = min(max((now - self._changed_at) * REST_SHARE, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
         if due := [one for one in holders if now - self._measured_at.get(one.domain, -inf) > rest_seconds]:
             holder = min(due, key=lambda one: self._measured_at.get(one.domain, -inf))
             self._measured_at[holder.domain] = now
@@ -116,8 +121,8 @@ class HolderSpeeds:
                     break
             size_bytes = max(size_bytes, self._received_bytes(holder.domain) - before)
             self._speeds[holder.domain] = size_bytes / seconds / MARGIN
-            if size_bytes / seconds > self._speeds[rival] / 4:  # it may have taken much of the reader's line
-                self._samples.pop(rival, None)
+            if size_bytes / seconds > self._speeds[rival] * DISTURBING_SHARE:
+                self._begin_sample(rival)
             if self._speeds[holder.domain] > self._speeds[rival]:
                 self._changed_at = self._now()
                 self._on_faster(holder.domain)
