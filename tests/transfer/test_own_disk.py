@@ -14,6 +14,7 @@ from support.nodes import CHUNK
 from collective.chunks import DiskReader
 from collective.chunks.disk_reader import chunk_file
 from collective.core.errors import Corrupt, Unreachable
+from collective.core.layout import SEGMENT_BYTES
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import disk_reader, note_disk, note_limits
 from collective.transfer.content import own_disk
@@ -121,3 +122,24 @@ async def test_a_film_hardly_waits_for_a_suspended_process(silence_seconds, monk
         clock.advance(0.2)  # until the next part of the film is needed
     assert asked * silence_seconds <= 600 / 20 + 4
     assert asked > 5, "it may go on"
+
+
+async def test_a_short_read_needs_no_connection_and_leaves_failures_to_the_ordinary_read(world, node, fetcher):
+    source, out = await fetcher.open(world.reference()), memoryview(bytearray(SEGMENT_BYTES))
+    await source.chunks(0)
+    assert await source.read_short(0, 1, out)
+    assert out == CONTENT[SEGMENT_BYTES : 2 * SEGMENT_BYTES]
+    assert node.service.served_bytes == 0
+    for keeps_size in (True, False):
+        for chunk in node.folder.glob("chunks/*/*"):
+            chunk.write_bytes(bytes(chunk.stat().st_size * keeps_size))
+        assert await source.read_short(0, 1, out) is False
+
+
+async def test_a_short_read_does_not_wait_for_a_hung_disk(world, node, fetcher, monkeypatch):
+    source, answers = await fetcher.open(world.reference()), threading.Event()
+    await source.chunks(0)
+    monkeypatch.setattr(own_disk, "read_run", lambda *run, hashes: answers.wait(30))
+    assert await source.read_short(0, 1, memoryview(bytearray(SEGMENT_BYTES))) is False
+    assert node.domain in fetcher.backed_off
+    answers.set()

@@ -412,12 +412,34 @@ class VersionSource:
     def _ask_short(self, chunk: KnownChunk, first: int, out: memoryview) -> asyncio.Future[bool] | None:
         if (holder := self._holders.best()) is None:
             return None
+        own_disk = self._fetcher.own_disk if holder.domain == self._fetcher.own_domain else None
+        if own_disk is not None and own_disk.is_here(holder.node_name):
+            return asyncio.create_task(self._read_own_disk(own_disk, holder, chunk, first, out))
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
         if done is not None and (rate := self._fetcher.rates.get(holder.domain)) is not None:
             began = self._fetcher.clock.monotonic()
             done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
         return done
+
+    async def _read_own_disk(
+        self, own_disk: OwnDisk, holder: Holder, chunk: KnownChunk, first: int, out: memoryview
+    ) -> bool:
+        """A short read, with the results of `short_reads`."""
+        run = chunk.id, encrypted_size(chunk.size_bytes), first, segment_count(len(out))
+        buffer = self._fetcher.memory.take(encrypted_size(len(out)))  # after a timeout it stays with the disk's thread
+        try:
+            self._check_right()
+            async with asyncio.timeout(holder.patience_seconds):
+                found = await own_disk.read_of(holder.node_name, run, memoryview(buffer), hashes=not chunk.hashes)
+            if found is not None:
+                await self._accept(_Answer(holder.domain, *found), buffer, chunk, first, out)
+        except TimeoutError:
+            self._fetcher.back_off(holder, SILENT)
+            return False
+        except CollectiveError:
+            return False
+        return found is not None
 
     def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk | None) -> None:
         """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""

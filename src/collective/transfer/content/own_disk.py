@@ -69,6 +69,10 @@ class OwnDisk:
             self._ask_again = now + max(NOT_ASKED_SECONDS, ASKING_SHARE * (now - asked))
             return found
 
+    def is_here(self, node: str) -> bool:
+        """Whether that node's disk may be read directly."""
+        return self._folder_of(node) is not None
+
     async def read_of(
         self, node: str, run: Run, memory: memoryview, *, hashes: bool
     ) -> tuple[bytes, memoryview] | None:
