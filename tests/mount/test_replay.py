@@ -32,6 +32,7 @@ from collective.mount.coordinator_interface import Author, EncryptedContent, Pla
 from collective.mount.journal.records import FlushRecord
 from collective.mount.writeback import file_flushes, pipeline
 from collective.mount.writeback.unsent import describe
+from collective.transfer.writes.validation import short_ids
 from collective.wire import feed_pb2, submit_pb2
 
 # ---------------------------------------------------------------- order and merging
@@ -443,7 +444,7 @@ def lose_uploads(mount: Mount, count: int = 1) -> list[bytes]:
             lost.append(version)
             mount.committer.upload_failure = Unreachable("the node is away")
         if version in lost and not staged.content_discarded:
-            raise Conflict("1 chunk is not on this home's nodes any more")
+            raise Conflict(f"1 chunk is not on this home's nodes any more (changes {short_ids([staged])})")
         return False
 
     mount.committer.never = never
@@ -480,6 +481,47 @@ async def test_only_its_own_rename_waits_for_a_content_whose_node_died(
         async with mounted(world) as again:
             await outlast(again)
     assert world.listing() == {b"paper": b"x" * 10_000, b"moved": b"other"}
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("uploaded", [[1], [0, 1], [0]], ids=["second", "both", "first"])
+async def test_a_file_that_was_saved_twice_by_rename_stays_readable_when_the_node_dies(
+    world: World, monkeypatch: pytest.MonkeyPatch, uploaded: list[int], is_killed: bool
+) -> None:
+    monkeypatch.setattr(file_flushes, "FIRST_PAUSE_SECONDS", 0.001)
+
+    async def outlast(mount: Mount) -> None:
+        await until(lambda: mount.replay.trouble == "the node is away")
+        await submitted(mount.replay)
+        assert world.read(b"paper") == b"old"
+
+    async with mounted(world) as mount:
+        paper = await mount.put(b"paper", b"old")
+        await mount.replay.wait()
+        mount.committer.submit_failure = Unreachable("not yet")
+        mount.create(b"other")
+        await until(lambda: mount.replay.trouble)  # the rest gathers for one batch
+        for save in range(2):
+            mount.committer.upload_failure = None if save in uploaded else Unreachable("the node is away")
+            new = await mount.put(b"new", b"%d" % save * 10_000)
+            mount.rename(new, b"new", b"paper", paper)
+            mount.replay.forget(world.ino(paper))
+            paper = new
+            await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+        lose_uploads(mount, len(uploaded))
+        mount.committer.submit_failure = None
+        await outlast(mount)
+        if is_killed:
+            journals = world.killed()
+        else:
+            mount.committer.upload_failure = None
+            await mount.replay.wait()
+    if is_killed:
+        async with mounted(world, mount.committer, journals) as mount:
+            await outlast(mount)
+            mount.committer.upload_failure = None
+            await mount.replay.wait()
+    assert (world.listing(), mount.replay.trouble) == ({b"paper": b"1" * 10_000, b"other": b""}, "")
 
 
 async def test_a_removed_file_does_not_wait_for_its_dead_node(world: World) -> None:

@@ -58,7 +58,8 @@ def test_the_laws_of_the_order(seed: int, limit: int) -> None:
             order += batch
         elif step == "put back" and batch and random.random() < 0.5:
             unready.append(random.choice(batch))
-            for ticket in schedule.put_back(unready[-1]):
+            schedule.put_back(unready[-1])
+            for ticket in [one for one in batch if not schedule.is_taken(one)]:
                 batch.remove(ticket)
                 order.remove(ticket)
         elif step == "finish":

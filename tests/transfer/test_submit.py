@@ -131,9 +131,10 @@ async def test_a_content_is_committed_only_while_its_chunks_are_there(members: W
     datastores.grant(owning.catalog.writer, b"/shared", [feed_pb2.READ, feed_pb2.WRITE], "alice@media.collective")
     members.flow()
     staged = await _of_one_chunk(alice, store, b"film")
+    short_id = staged.operation.id.random[:4].hex()
     alice.gone.add(CHUNK)
     for compare_and_set in (True, False):
-        with pytest.raises(Conflict, match="1 chunk is not on this home's nodes"):
+        with pytest.raises(Conflict, match=f"1 chunk is not on this home's nodes.*{short_id}"):
             await alice.submit.submit(store.feed_id, [staged], compare_and_set=compare_and_set)
     assert alice.names(b"/shared") == []
     alice.gone.clear()

@@ -401,19 +401,39 @@ class Contents:
         self.expect_answer(flush)
         flush.let_go()
 
-    def upload_again(self, item: Queued, error: CollectiveError) -> bool:
-        """Begin anew with a content whose chunks the coordinator did not find; False when its bytes are gone."""
-        flush = self._journalled.get(item)
-        if flush is None or flush.file.unowned:
-            return False
-        del self._journalled[item]
-        self._journal.settle(item.seqs)
-        item.change, item.seqs = None, []
-        flush.refusals += 1
-        if flush.refusals > 1:
-            self._cannot_store(flush, Unreachable(error.message, "look at the nodes in `collective status`"))
-        self._start(flush)
-        return True
+    def upload_again(self, queue: StoreQueue, lost: list[Queued]) -> None:
+        """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
+        for item in lost:
+            flush = self._journalled.get(item)
+            if flush is None or flush.file.unowned:
+                continue
+            del self._journalled[item]
+            queue.put_back(item)
+            self._journal.settle(item.seqs)
+            item.change, item.seqs = None, []
+            flush.refusals += 1
+            if flush.refusals > 1:
+                reason = "the coordinator does not find the uploaded chunks"
+                self._cannot_store(flush, Unreachable(reason, "look at the nodes in `collective status`"))
+            self._start(flush)
+        self.join_saves(queue)
+
+    def join_saves(self, queue: StoreQueue) -> None:
+        """Of several queued saves by rename of one file, the first waits until the others can go with it. The content
+        of a replaced file may be gone, and others must not find it under the name meanwhile."""
+        flushes = {ino & NUMBER_MASK: one for ino, one in self._under_way.items() if one.queue is queue}
+        first: dict[int, Queued] = {}  # by inode number: the first rename of it, or of a file that it replaced
+        for item, rename in queue.renames():
+            if rename.flags or rename.replaced_inode not in first:
+                first.setdefault(rename.inode, item)
+                continue
+            earlier = first[rename.inode] = first[rename.replaced_inode]
+            queue.put_back(earlier)
+            if (flush := flushes.get(rename.inode)) is not None and flush.is_awaited:
+                flush.emptied.append(earlier)
+                flush.emptied_until = max(flush.emptied_until, item.ticket)
+            else:
+                queue.make_ready(earlier, item.ticket)
 
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
         """The content stays under way: reported at fsync, sent by the next mount."""

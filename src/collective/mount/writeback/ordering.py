@@ -186,6 +186,9 @@ class Schedule:
         else:
             heapq.heappush(self._postponed, (other, ticket))
 
+    def is_taken(self, ticket: int) -> bool:
+        return self._entries[ticket].taken
+
     def holds(self, ticket: int) -> bool:
         return ticket in self._holding
 
@@ -212,22 +215,19 @@ class Schedule:
                 self._release(follower)
         return taken
 
-    def put_back(self, ticket: int) -> list[int]:
-        """A taken operation is not ready after all, and holds nothing. Returns it and the taken ones that depend on it,
-        which will all be taken again."""
-        self._entries[ticket].waits, self._entries[ticket].taken = 1, False
-        returned = [ticket]
-        for one in returned:
-            for follower in self._entries[one].followers:
-                entry = self._entries[follower]
-                if entry.taken:
-                    returned.append(follower)
-                elif not entry.waits:
-                    heap = self._takeable if follower in self._takeable else self._held
-                    heap.remove(follower)
-                    heapq.heapify(heap)
-                entry.waits, entry.taken = entry.waits + 1, False
-        return returned
+    def put_back(self, ticket: int) -> None:
+        """An unfinished operation waits for one more `make_ready`, and holds nothing. If it was taken, it is taken
+        again, and so are those that depend on it."""
+        blocked = [ticket]
+        for one in blocked:
+            entry = self._entries[one]
+            if entry.taken:
+                blocked += entry.followers
+            elif not entry.waits:
+                heap = self._takeable if one in self._takeable else self._held
+                heap.remove(one)
+                heapq.heapify(heap)
+            entry.waits, entry.taken = entry.waits + 1, False
 
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""

@@ -23,7 +23,7 @@ from collective.mount.journal.records import (
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
 from collective.mount.writeback.flush import Flush, fill_create
-from collective.mount.writeback.ordering import Keys, keys_of
+from collective.mount.writeback.ordering import keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.mount.writeback.uploads import read_journal
 from collective.wire import feed_pb2, submit_pb2
@@ -64,44 +64,11 @@ def take_up(
         # a file is closed now; where it was closed before a rename, the content came before the rename
         last = max(file.records[-1] if file.records else file.upto, places.get(file.ino, 0))
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
-    kept: list[tuple[DirtyFile, StoreQueue, Queued]] = []
-    for seq, store_id, number, successor in _replaced_unsent(operations, dirty):
-        item = Queued([], None)
-        kept.append((successor, queue_of(store_id), item))
-        steps.append((seq, -1, partial(kept[-1][1].add, item, Keys((number,)), ready=False)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
-    for successor, queue, item in kept:
-        sending = contents.flushes_of(successor.ino)
-        if sending and sending[0].is_awaited:
-            sending[0].emptied.append(item)
-        else:
-            queue.make_ready(item)
+    for store_id in {record.store_id for record in operations}:
+        contents.join_saves(queue_of(store_id))
     return operations
-
-
-def _replaced_unsent(
-    operations: Sequence[OperationRecord], dirty: DirtyTable
-) -> Iterator[tuple[int, bytes, int, DirtyFile]]:
-    """Files that got a name and were replaced there by one whose content is still to be sent: the seq of their rename,
-    DataStore, number, and that other file. Their own content may be gone: others must not see them empty meanwhile."""
-    successors = {
-        (record.store_id, record.operation.rename.replaced_inode): record.operation.rename.inode
-        for record in operations
-        if not record.operation.rename.flags
-    }
-    seen: set[tuple[bytes, int]] = set()
-    for record in operations:
-        store_id, number = record.store_id, record.operation.rename.inode
-        if not number or (store_id, number) in seen or dirty.find(store_id, number) is not None:
-            continue
-        seen.add((store_id, number))
-        successor, passed = successors.get((store_id, number)), {number}
-        while successor and successor not in passed and (file := dirty.find(store_id, successor)) is None:
-            passed.add(successor)
-            successor = successors.get((store_id, successor))
-        if successor and successor not in passed and file is not None:
-            yield record.seq, store_id, number, file
 
 
 def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:

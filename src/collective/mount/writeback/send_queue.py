@@ -79,7 +79,7 @@ class StoreQueue:
     """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
     power cut a journal that is older than the library would send contents in conflict with their own successors.
     `answered` gets each batch once all of it is answered. `needs_room`: whether the journal is filling up.
-    `upload_again` gets a content whose chunks are missing; it says whether it will make the item ready again."""
+    `upload_again` gets contents whose chunks are missing; it puts back those that it can upload."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class StoreQueue:
         sync_journal: Callable[[], Awaitable[None]],
         answered: Callable[[StoreQueue, list[Queued]], None],
         needs_room: Callable[[], bool] = bool,
-        upload_again: Callable[[Queued, CollectiveError], bool] = lambda item, error: False,
+        upload_again: Callable[[StoreQueue, list[Queued]], None] = lambda queue, lost: None,
     ) -> None:
         self._store_id = store_id
         self._committer = committer
@@ -131,6 +131,11 @@ class StoreQueue:
         yield from self.left
         yield from ((item.change.operation, self.failure) for item in self._items.values() if item.change is not None)
 
+    def renames(self) -> list[tuple[Queued, feed_pb2.Rename]]:
+        """Those that are not answered, in order."""
+        changes = ((item, item.change.operation) for item in self._items.values() if item.change is not None)
+        return [(item, operation.rename) for item, operation in changes if operation.HasField("rename")]
+
     # ------------------------------------------------------------ in
 
     def add(self, item: Queued, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
@@ -170,6 +175,12 @@ class StoreQueue:
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
         self._look()
+
+    def put_back(self, item: Queued) -> None:
+        """It waits for one more `make_ready`. Only before `run`, or from `upload_again`."""
+        self.schedule.put_back(item.ticket)
+        if not self.schedule.takeable_count:
+            self._some.clear()
 
     def create_of(self, number: int) -> Queued | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
@@ -294,32 +305,28 @@ class StoreQueue:
 
     async def _send(self, batch: list[Queued]) -> None:
         """Until each operation of the batch is answered, or put back."""
-        put_back: set[int] = set()
         outcomes: dict[Queued, submit_pb2.OperationOutcome] = {}
 
         async def submit(part: Sequence[Queued]) -> CollectiveError | None:
-            items = [item for item in part if item.ticket not in put_back]
-            answer = await self._submit(items) if items else []
-            if isinstance(answer, CollectiveError):
-                return answer
-            outcomes.update(zip(items, answer, strict=True))
+            while items := [item for item in part if self.schedule.is_taken(item.ticket)]:
+                answer = await self._submit(items)
+                if not isinstance(answer, CollectiveError):
+                    outcomes.update(zip(items, answer, strict=True))
+                    break
+                if not (isinstance(answer, Conflict) and (lost := _lost_contents(items, answer))):
+                    return answer
+                self._upload_again(self, lost)
+                for item in lost:
+                    if item.change is not None:  # its file is removed, and the removal may expect this content
+                        item.change.content_discarded = True
             return None
 
-        refusals: dict[Queued, CollectiveError | None] = {}
-        async for (item, *_), error in in_halves([item for item in batch if item.change is not None], submit):
-            if not (isinstance(error, Conflict) and item.change is not None and item.change.HasField("layout")):
-                refusals[item] = error
-            elif self._upload_again(item, error):
-                put_back.update(self.schedule.put_back(item.ticket))
-            else:  # the removal that follows may expect this content
-                item.change.content_discarded = True
-                refusals[item] = await submit([item])
+        sent = [item for item in batch if item.change is not None]
+        refusals = {part[0]: error async for part, error in in_halves(sent, submit)}
         # no `await` until all is settled: a crash finds all of a batch settled, or nothing
-        if not self.schedule.takeable_count:
-            self._some.clear()
         for item, outcome in outcomes.items():
             self._note_outcome(item, outcome)
-        batch = [item for item in batch if item.ticket not in put_back]
+        batch = [item for item in batch if self.schedule.is_taken(item.ticket)]
         for item in batch:
             item.refusal = refusals.get(item)
             del self._items[item.ticket]
@@ -367,3 +374,13 @@ class StoreQueue:
         """All that wait in `finished` or `throttle` check again."""
         self._woken.set()
         self._woken.clear()
+
+
+def _lost_contents(items: list[Queued], error: Conflict) -> list[Queued]:
+    """The contents that a refusal names. Coordinators of earlier releases name none: the batch is halved then."""
+    return [
+        item
+        for item in items
+        if item.change is not None and item.change.HasField("layout") and not item.change.content_discarded
+        if len(items) == 1 or item.change.operation.id.random[:4].hex() in error.message
+    ]

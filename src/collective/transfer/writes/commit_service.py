@@ -54,6 +54,7 @@ from collective.wire import feed_pb2, submit_pb2
 Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
+CHANGES_NAMED = 64  # in one error, whose length is limited
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
@@ -149,10 +150,11 @@ class CommitService:
         """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
         Conflict when the writer can send one of these chunks again, or this home has deleted one."""
         new = (one for one in operations if one.pages and not (one.content_discarded or self._has_taken(store_id, one)))
-        wanted = missing.intersection(id_ for one in new for id_, _ in chunks_of_pages(one.pages))
-        if count := len(wanted or deleted_among(self.catalog.writer, missing)):
-            chunks_are = format_count(count, "chunk is", "chunks are")
-            raise Conflict(f"{chunks_are} not on this home's nodes any more, or on one that is away", SEND_AGAIN)
+        lost = [one for one in new if not missing.isdisjoint(dict(chunks_of_pages(one.pages)))]
+        if lost or deleted_among(self.catalog.writer, missing):
+            chunks_are = format_count(len(missing), "chunk is", "chunks are")
+            named = f" (changes {short_ids(lost[:CHANGES_NAMED])})" if lost else ""  # mounts look for these ids
+            raise Conflict(f"{chunks_are} not on this home's nodes any more, or on one that is away{named}", SEND_AGAIN)
 
     def _has_taken(self, store_id: bytes, change: Change) -> bool:
         """Whether a content is committed or queued already. A second upload of it would be a conflict with itself."""
