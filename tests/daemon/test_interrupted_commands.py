@@ -13,9 +13,10 @@ from click.testing import CliRunner
 from google.protobuf.message import Message
 from support.nodes import CHUNK, SECRET, STORE_ID, STORE_KEY, Parts, RunningNode
 
+from collective.catalog.queries.space_used import QuotaLeft
 from collective.cli import versions
 from collective.cli.main import collective
-from collective.core.errors import Unreachable
+from collective.core.errors import Full, Unreachable
 from collective.core.layout import encrypted_size
 from collective.daemon.commands import put
 from collective.daemon.commands.control import new_commit
@@ -27,6 +28,7 @@ from collective.daemon.mount import uploads
 from collective.daemon.mount.uploads import Uploader
 from collective.identity import ComponentKind
 from collective.mount.coordinator_interface import PlainContent
+from collective.transfer.api.path_changes import PathChangeService
 from collective.wire import control_pb2
 
 
@@ -88,6 +90,15 @@ async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: P
     finally:
         await nodes[0].stop()
     assert (removal.kept, source.exists()) == (1, True)
+
+
+def test_a_spent_quota_does_not_refuse_the_question_that_move_asks_after_its_commit() -> None:
+    catalog, standing = Mock(), Mock(size_bytes=10_000)
+    catalog.writer.earlier_by_member.quota_left.return_value = QuotaLeft(0, 10_000, "spent", is_spent=True)
+    check = partial(PathChangeService(catalog, Mock(), Mock(), Mock(), Mock())._check_quota, Mock(), standing)
+    check(control_pb2.BeginUploadRequest(size_bytes=5000, needed_bytes=0))
+    with pytest.raises(Full):
+        check(control_pb2.BeginUploadRequest(size_bytes=5000))
 
 
 async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:

@@ -17,9 +17,11 @@ from collective.core.layout import ChunkReference, encode_page
 from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
 from collective.transfer.content.upload import ChunkSink, Uploaded, upload_whole
-from collective.transfer.nodes.directory import CALL_TIMEOUT_SECONDS
+from collective.transfer.nodes.absent_nodes import holding_lately
+from collective.transfer.nodes.directory import CALL_TIMEOUT_SECONDS, START_SECONDS
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.wire import feed_pb2, lane_pb2
+from collective.transfer.writes.upload_service import UploadService
+from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 CHUNK = memoryview(bytes(10))
 
@@ -140,6 +142,32 @@ async def test_commits_count_no_failed_node_and_wait_once_for_a_suspended_one(ho
     home.nodes[0].seconds = 0
     await home.directory.refresh()
     assert sorted(await home.directory.holding_now(b"", chunks)) == [b"a", b"c"]
+
+
+@in_a_home
+async def test_commits_and_commands_wait_for_a_restart_but_once_only_for_dead_nodes(home: Home) -> None:
+    reader = Mock(own_member_record=lambda: Mock(nodes=[]), store_key=lambda name: b"key")
+    uploads = UploadService(Mock(reader=reader), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes)
+    store = Mock(feed_id=b"", key_name=b"", chunk_size_bytes=8 << 20, strategy=0)
+    request = control_pb2.BeginUploadRequest(path=b"/media/film", size_bytes=10_000, needed_bytes=0)
+    home.nodes[0].chunks[b"a"] = 1
+
+    async def stop_nodes(seconds: float) -> None:
+        for node in home.nodes:
+            node.silent = True
+        await home.directory.refresh()
+        asyncio.get_running_loop().call_later(seconds, setattr, home.nodes[0], "silent", False)
+
+    await stop_nodes(5)
+    assert await holding_lately(reader, home.directory, b"", [(b"a", 1)])
+    await stop_nodes(15)
+    assert (await uploads.begin(store, request)).nodes
+    await stop_nodes(1000)
+    async with asyncio.timeout(START_SECONDS + 1):
+        for _ in range(3):
+            assert not await holding_lately(reader, home.directory, b"", [(b"a", 1)])
+            with pytest.raises(Unreachable):
+                await uploads.begin(store, request)
 
 
 @in_a_home

@@ -75,7 +75,7 @@ class PathChangeService:
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         if store.readable and (store.limits.quota_bytes or store.limits.member_quotas):
             async with self._counting:
-                await asyncio.to_thread(self._check_quota, store, standing, request.size_bytes)
+                await asyncio.to_thread(self._check_quota, store, standing, request)
         reply = await self.uploads.begin(store, request)
         if standing is not None:
             reply.current_inode = standing.number
@@ -332,11 +332,13 @@ class PathChangeService:
                 store.grant_hint("write", self.own_address.domain),
             )
 
-    def _check_quota(self, store: DataStore, standing: Node | None, size_bytes: int) -> None:
+    def _check_quota(self, store: DataStore, standing: Node | None, request: control_pb2.BeginUploadRequest) -> None:
         """Check the quota before a content is sent in vain; the owner judges again. After a change of another member's
         DataStore it reads all its files. Raises: Full."""
-        member = self.own_address.domain
+        member, size_bytes = self.own_address.domain, request.size_bytes
         reader, more = self.catalog.reader, size_bytes - (standing.size_bytes if standing is not None else 0)
+        if more <= 0 and request.HasField("needed_bytes") and not request.needed_bytes:
+            return  # the caller only asks which chunks the nodes have
         used = self.catalog.writer.files_by_member.of(reader, store)
         left = self.catalog.writer.earlier_by_member.quota_left(reader, store, used, member, more)
         if left is not None and size_bytes and left.refuses(max(0, more)):

@@ -9,6 +9,7 @@ from collective.catalog.queries.reader import Reader
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 
 POLL_SECONDS = 0.2
+RESTART_SECONDS = 10.0  # a mount sends nothing else meanwhile, and must answer the recall of a lease within 15
 
 
 def nodes_on_record(reader: Reader) -> set[str]:
@@ -44,11 +45,11 @@ def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:
 async def holding_lately(
     reader: Reader, nodes: NodeDirectory, store_id: bytes, chunks: Sequence[tuple[bytes, int]]
 ) -> dict[bytes, NodeRecord]:
-    """As `NodeDirectory.holding_now`, of chunks that were just stored. A coordinator that has just started does not
-    know its nodes yet, and waits a moment for those that may have the rest."""
+    """As `NodeDirectory.holding_now`, of chunks that were just stored. Waits a moment for nodes that may have the
+    rest: after the coordinator's start, and when none is left that the writer could send it to."""
     while True:
         may_register = unregistered_nodes(reader, nodes) and nodes.is_starting()
         found = await nodes.holding_now(store_id, chunks)
-        if not may_register or found.keys() >= dict(chunks).keys():
+        if found.keys() >= dict(chunks).keys() or not (may_register or nodes.may_be_restarting(RESTART_SECONDS)):
             return found
         await asyncio.sleep(POLL_SECONDS)

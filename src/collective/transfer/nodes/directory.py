@@ -65,6 +65,7 @@ class NodeRecord:
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
     skipped_until: float = 0.0  # by `holding_now`: after a failed search, for as long as that took
+    silent_since: float = math.inf  # the start of the first failed call after its last answer
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -228,6 +229,12 @@ class NodeDirectory:
         now = asyncio.get_running_loop().time()
         self._starting_until = min(self._starting_until, now + REGISTER_SECONDS)
         return now < self._starting_until
+
+    def may_be_restarting(self, seconds: float) -> bool:
+        """Whether no node answers, and one has been silent for less than `seconds` without a known cause."""
+        now = asyncio.get_running_loop().time()
+        since = [node.silent_since for node in self.all() if not node.trouble[0]]
+        return now - seconds < max(since, default=-math.inf) <= now
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> NodeRecord:
         """The best of our nodes for new chunks. Raises: Unreachable (none, or none answers), Full (none has room)."""
@@ -551,13 +558,18 @@ class NodeDirectory:
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
     ) -> _Reply:
         """One call on the node's data connection. After `Unreachable` the node counts as away, and is dialled anew."""
-        async with self._connected(node) as connection:
-            try:
-                return await method.ask(connection, request, timeout_seconds)
-            except Unreachable:
-                if node.connection is connection:
-                    node.connection = None
-                raise
+        began, connection = asyncio.get_running_loop().time(), None
+        try:
+            async with self._connected(node) as connection:
+                reply = await method.ask(connection, request, timeout_seconds)
+        except Unreachable:
+            node.silent_since = min(node.silent_since, began)
+            if node.connection is connection:
+                node.connection = None
+                self._close_if_left(node, connection)
+            raise
+        node.silent_since = math.inf
+        return reply
 
     @contextlib.asynccontextmanager
     async def _connected(self, node: NodeRecord) -> AsyncIterator[DataConnection]:

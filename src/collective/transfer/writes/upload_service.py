@@ -7,6 +7,7 @@ owner gets its copy afterwards.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -16,11 +17,11 @@ from collective.catalog.commit import outbox
 from collective.catalog.hosted import offered_by
 from collective.catalog.proofs import failed_members
 from collective.catalog.snapshots.kept import hosted_copies
-from collective.core.errors import Refused
+from collective.core.errors import Refused, Unreachable
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
 from collective.core.pacing import Waiters
-from collective.transfer.nodes.absent_nodes import lacks_storage, members_with_only_silent_nodes
-from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.absent_nodes import POLL_SECONDS, lacks_storage, members_with_only_silent_nodes
+from collective.transfer.nodes.directory import START_SECONDS, NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
@@ -71,8 +72,16 @@ class UploadService:
             if self.lacks_aes and self.catalog.reader.chunk_format_of_all() >= CHACHA20_POLY1305:
                 reply.chunk_format = CHACHA20_POLY1305
             needed = request.needed_bytes if request.HasField("needed_bytes") else encrypted
-            nodes = await self.nodes.all_for_writing(upload_id, needed, store.strategy)
-            reply.nodes.extend(node.location() for node in nodes)
+            wait_seconds = START_SECONDS if request.path else 0.0  # a mount retries, and sends other changes meanwhile
+            while True:
+                try:
+                    nodes = await self.nodes.all_for_writing(upload_id, needed, store.strategy)
+                    reply.nodes.extend(node.location() for node in nodes)
+                    break
+                except Unreachable:
+                    if not self.nodes.may_be_restarting(wait_seconds):
+                        raise
+                    await asyncio.sleep(POLL_SECONDS)
         return reply
 
     async def await_level(self, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
