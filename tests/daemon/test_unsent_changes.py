@@ -36,7 +36,8 @@ async def test_what_a_mount_holds_is_told_while_it_runs_and_after(tmp_path: Path
     assert (told.directory, told.mounted, told.changes, told.since_milliseconds) == ("/mnt/library", True, 1, 7_000)
     assert (told.reason, told.hint, told.listed) == ("the storage is full", "add a node", [FILM])
     await journal.close()
-    record.write()
+    record.close()
+    assert [one.mounted for one in read_unsent(tmp_path)] == [False]  # while a recovery process has the journal too
     folder.release()
     (told,) = read_unsent(tmp_path)
     assert (told.mounted, told.listed) == (False, [FILM])

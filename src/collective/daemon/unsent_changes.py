@@ -76,6 +76,11 @@ class UnsentRecord:
         since = (self._recorded.since_milliseconds or now_milliseconds) if counted.reason else 0
         self._recorded = replace(counted, since_milliseconds=since)
 
+    def close(self) -> None:
+        """The last `write`. A recovery process has the journal before it rewrites the file, and is no mount."""
+        self._recorded = replace(self._recorded, mounted=False)
+        self.write()
+
     def discard_requests(self) -> dict[int, Path]:
         """Those that commands are making, by the change's number. Removing one says that the change is discarded."""
         requests = {number: _request(self._path.parent, number) for number in discardable(self._recorded)}

@@ -136,7 +136,7 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
         try:
             await journal.close()
         finally:
-            record.write()  # behind the journal's last record: it says what is left
+            record.close()  # behind the journal's last record: it says what is left
 
 
 def _journals(home: Home, settings: JournalSettings, observer: Observer) -> JournalFolder:
