@@ -21,6 +21,7 @@ from collective.cli.demo.mount import timed_read
 BIG_BYTES = 1 << 30
 FIRST_FILES, FIRST_BYTES = 600, 1 << 20
 LIST_FOLDERS, LIST_FILES = 100, 100
+RELISTINGS, RELISTED_NAMES = 300, 2000
 RANDOM_READS, RANDOM_BYTES = 400, 64 << 10
 SMALL_FILES = 100  # in each folder
 IDLE_WITHIN_SECONDS = 300
@@ -95,20 +96,19 @@ def read_once(contender: Contender, path: Path) -> dict[str, object]:
     }
 
 
-def read_own_once(contender: Contender, root: Path, size_bytes: int) -> dict[str, object]:
-    """As `read_once`, of a file that the contender has stored itself, in its first turn."""
+def own_film(contender: Contender, root: Path, size_bytes: int) -> Path:
+    """A file that the contender has stored itself, in its first turn."""
     film = root / "own.bin"
     if not film.exists():
         meter = CostMeter(contender)
         make_noise(film, size_bytes)
         meter.stop_when_idle()
         drop_caches()
-    return read_once(contender, film)
+    return film
 
 
-def random_once(contender: Contender, root: Path, seed: int) -> dict[str, object]:
+def random_once(contender: Contender, path: Path, seed: int) -> dict[str, object]:
     """Cold reads of 64 KiB at random places of the large file, one after the other; every contender gets the same."""
-    path = root / "big.bin"
     places = random.Random(seed)
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -143,6 +143,21 @@ def list_once(contender: Contender, root: Path) -> dict[str, object]:
     if lines < LIST_FOLDERS * LIST_FILES:
         raise SystemExit(f"{contender.name} listed only {lines} lines")
     return {"cold_seconds": round(cold, 3), "again_seconds": round(warm, 3), "cpu_seconds": round(cost.total, 2)}
+
+
+def relist_once(contender: Contender, folder: Path) -> dict[str, object]:
+    """List the names of one folder again and again, as Samba does for each name that is missing."""
+    if not folder.exists():
+        meter = CostMeter(contender)
+        for number in range(RELISTED_NAMES):
+            (folder / f"Film number {number} (1999)").mkdir(parents=True)
+        meter.stop_when_idle()
+    meter, began = CostMeter(contender), time.perf_counter()
+    for _ in range(RELISTINGS):
+        if len(os.listdir(folder)) != RELISTED_NAMES:
+            raise SystemExit(f"{contender.name} lists other names than were made")
+    seconds = time.perf_counter() - began
+    return {"seconds": round(seconds, 3), "cpu_seconds": round(meter.stop().total, 3)}
 
 
 def _ls(folder: Path) -> tuple[float, int]:

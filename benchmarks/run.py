@@ -33,9 +33,10 @@ from measures import (
     first_byte_once,
     list_once,
     make_source,
+    own_film,
     random_once,
     read_once,
-    read_own_once,
+    relist_once,
     small_once,
     write_once,
 )
@@ -55,7 +56,7 @@ PARTS = {
     "first-byte": ("first",),
     "streams": ("streams",),
 }
-WRITING = ("small", "documents", "write", "read-own")  # into an empty folder that the contender lets us write to
+WRITING = ("small", "documents", "write", "read-own", "random-own", "relist")  # in an empty, writable folder
 NAMES = ("collective", "four disks", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
 PROCESSOR = {  # what a turn cost, of all processes involved
     "read": ("cpu_seconds_per_gb",),
@@ -66,6 +67,8 @@ PROCESSOR = {  # what a turn cost, of all processes involved
     "small": ("create_cpu_seconds", "list_cpu_seconds", "read_cpu_seconds"),
     "documents": ("create_cpu_seconds", "read_cpu_seconds"),
     "write": ("cpu_seconds_per_gb",),
+    "random-own": ("cpu_ms_per_read",),
+    "relist": ("cpu_seconds",),
     "read-own": ("cpu_seconds_per_gb",),
 }
 HEADLINES = {
@@ -77,10 +80,12 @@ HEADLINES = {
     "small": ("create_seconds", "list_seconds", "read_seconds"),
     "documents": ("create_seconds", "read_seconds"),
     "write": ("mb_per_s",),
+    "random-own": ("reads_per_s",),
+    "relist": ("seconds",),
     "read-own": ("mb_per_s",),
 }
 SETTLE_SECONDS = 2.0  # a mount that is there may still be connecting to others
-LESS_IS_BETTER = {"list", "first-byte", "streams", "small", "documents"}
+LESS_IS_BETTER = {"list", "relist", "first-byte", "streams", "small", "documents"}
 
 
 def main() -> None:
@@ -206,13 +211,15 @@ def turn(what: str, contender: Contender, number: int, big_bytes: int, quota: Qu
     """One measurement on a fresh mount with nothing cached."""
     measures: dict[str, Callable[[Path], dict[str, object]]] = {
         "read": lambda root: read_once(contender, root / "big.bin"),
-        "random": lambda root: random_once(contender, root, seed=number),
+        "random": lambda root: random_once(contender, root / "big.bin", seed=number),
         "list": lambda root: list_once(contender, root),
         "first-byte": lambda root: first_byte_once(contender, root),
         "streams": lambda root: streams_once(contender, root),
         "small": lambda root: small_once(contender, root / f"small-{number}", 100, 4096),
         "documents": lambda root: small_once(contender, root / f"documents-{number}", 20, 30_000),
-        "read-own": lambda root: read_own_once(contender, root, big_bytes),
+        "read-own": lambda root: read_once(contender, own_film(contender, root, big_bytes)),
+        "random-own": lambda root: random_once(contender, own_film(contender, root, big_bytes), seed=number),
+        "relist": lambda root: relist_once(contender, root / "films"),
         "write": lambda root: write_once(contender, root, number, big_bytes),
     }
     root = contender.mount()
