@@ -121,7 +121,10 @@ def look_into(catalog: Catalog) -> None:
     files = cast(
         Any,
         SimpleNamespace(
-            root_ino=catalog.reader.tree.root().ino, stored_bytes=lambda node: node.size_bytes, generations={}
+            root_ino=catalog.reader.tree.root().ino,
+            stored_bytes=lambda node: node.size_bytes,
+            generations={},
+            listings=None,
         ),
     )
     kernel = Operations(files, MountSettings(catalog.database.path), SILENT)

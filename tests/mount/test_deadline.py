@@ -18,7 +18,7 @@ from collective.mount.settings import MountSettings
 
 def handlers(seconds: float) -> Operations:
     """Whose `fsync` awaits what it is given in place of a handle."""
-    files = SimpleNamespace(root_ino=1, fsync=lambda work: work)
+    files = SimpleNamespace(root_ino=1, listings=None, fsync=lambda work: work)
     return Operations(files, MountSettings(Path(), deadline_seconds=seconds), SILENT)
 
 
