@@ -28,7 +28,7 @@ change, and a program that lists names alone would wait four times as long for t
 only when it has all names has to ask for each of these."""
 SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
-MOST_CACHED_LISTINGS = 16  # with WITH_ATTRIBUTES entries together
+MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
@@ -58,7 +58,7 @@ class DirectoryHandle:
     batch: int = 64  # entries to be looked at for its next request, by what it took last
     alone: tuple[int, bytes] | None = None  # an entry that was sent last without attributes
     wants_attributes: bool = False  # the program asked for them then
-    recording: CachedListing | None = None
+    recording: CachedListing | None = None  # what was sent so far, to be cached at the end
     is_new: dict[bytes, bool] = field(default_factory=dict)
     """Names that this mount gave or took since the listing began. It leaves out the new ones, else a program that makes
     a later name of each entry never reaches the end. Source: POSIX readdir(), which allows both."""

@@ -38,6 +38,7 @@ from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
+from collective.transfer.writes.validation import short_ids
 from collective.wire import feed_pb2, submit_pb2
 
 BATCH_OPERATIONS = 512  # what the coordinator commits in one transaction
@@ -382,5 +383,5 @@ def _lost_contents(items: list[Queued], error: Conflict) -> list[Queued]:
         item
         for item in items
         if item.change is not None and item.change.HasField("layout") and not item.change.content_discarded
-        if len(items) == 1 or item.change.operation.id.random[:4].hex() in error.message
+        if len(items) == 1 or short_ids([item.change]) in error.message
     ]
