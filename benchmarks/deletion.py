@@ -31,7 +31,7 @@ from collective.core.address import parse_address
 from collective.daemon.runtime import SystemClock, Writer
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
 LISTED = 8192
@@ -42,6 +42,7 @@ class MemoryNode:
 
     def __init__(self) -> None:
         self.index = ChunkIndex()
+        self.client = self
         status = lane_pb2.NodeStatusReply(free_bytes=1 << 40, capacity_bytes=1 << 41)
         self._record = NodeRecord(parse_address("node-01@alice.media.collective"), 1 << 41, {}, [], [], status=status)
 

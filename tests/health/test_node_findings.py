@@ -10,7 +10,7 @@ from collective.core.address import parse_address
 from collective.health import report
 from collective.health.component_findings import node_findings
 from collective.health.finding import CHECKING
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
 OFFERED = 10**12

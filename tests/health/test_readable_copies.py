@@ -24,7 +24,7 @@ from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
 from collective.health.store_safety import Reach, StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))

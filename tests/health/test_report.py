@@ -39,7 +39,7 @@ from collective.health.store_safety import (
     object_store_fails,
 )
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.wire import feed_pb2, lane_pb2
 

@@ -34,7 +34,7 @@ async def complete(self, sender, request):
         node = await self.nodes.for_writing(request.version_id, 0)
         for version_id in (request.version_id, *(other.version_id for other in request.others)):
             pages = repairs[0]._pages((request.store_id, version_id))
-            await self.nodes.delete_chunks(node, [id_ for id_, _ in chunks_of_pages(pages)])
+            await self.nodes.client.delete_chunks(node, [id_ for id_, _ in chunks_of_pages(pages)])
     return reply
 
 async def open_version(self, caller, request):
@@ -50,7 +50,7 @@ async def open_version(self, caller, request):
 async def forget(node, chunks):
     await asyncio.sleep(5)  # they are read meanwhile
     async with turn:
-        await repairs[0].nodes.delete_chunks(node, chunks)
+        await repairs[0].nodes.client.delete_chunks(node, chunks)
 
 opened, completed = FederationService.open_version, ReplicaReceiver.complete
 ChunkRepair.tick, ReplicaReceiver.complete, FederationService.open_version = tick, complete, open_version

@@ -46,7 +46,7 @@ from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
-from collective.transfer.nodes.directory import PUSH_TIMEOUT_SECONDS
+from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -70,6 +70,10 @@ class Node:
     broken: set[bytes] = field(default_factory=set)
     sent_by: str = ""  # "": as after a restart
     free_bytes: int = 1 << 50
+
+    @property
+    def client(self) -> Node:
+        return self
 
     @property
     def carried(self) -> tuple[str, int]:

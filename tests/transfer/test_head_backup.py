@@ -7,8 +7,8 @@ from typing import Any, cast
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full
-from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.nodes.head_backup import compare_heads
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
 
@@ -28,6 +28,7 @@ async def test_a_node_that_refuses_heads_is_logged_once_for_each_outage() -> Non
         Any,
         SimpleNamespace(all=lambda: [node], call=call, own_heads=dict, warning=lambda name, **_: logged.append(name)),
     )
+    home.client = home
     for is_full in (True, True, True, False, True, True):  # noqa: B007
         await compare_heads(home, home, home, write)
     assert logged == ["heads.node_away"] * 2

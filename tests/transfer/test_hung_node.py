@@ -41,7 +41,9 @@ async def test_the_status_names_a_hung_disk_until_it_answers(world: World, call:
 async def test_an_upload_is_not_refused_for_one_late_status() -> None:
     nodes = NodeDirectory(Mock(), SILENT)
     node = nodes.register(control_pb2.RegisterNodeRequest(federated_address="node-01@alice.media.collective"))
-    with patch.object(nodes, "call", side_effect=[Unreachable("late"), lane_pb2.NodeStatusReply(free_bytes=1 << 30)]):
+    with patch.object(
+        nodes.client, "call", side_effect=[Unreachable("late"), lane_pb2.NodeStatusReply(free_bytes=1 << 30)]
+    ):
         assert await nodes.for_writing(b"key", 1) is node
 
 

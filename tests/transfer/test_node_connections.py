@@ -16,7 +16,8 @@ from collective.identity import ComponentKind
 from collective.net.calls import HEADS, PUSH
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
@@ -38,7 +39,7 @@ class Coordinator:
 
     async def time_out(self) -> None:
         with pytest.raises(Unreachable, match="did not answer"):
-            await self.directory.call(self.register(), HEADS, lane_pb2.HeadsRequest(), 0.01)
+            await self.directory.client.call(self.register(), HEADS, lane_pb2.HeadsRequest(), 0.01)
 
     async def _dial(self, address: FederatedAddress, place: str) -> DataConnection:
         parts = self.node.parts
@@ -73,7 +74,7 @@ async def test_late_answers_leave_no_connections_open(coordinator: Coordinator) 
 
 
 async def test_a_push_outlasts_another_calls_timeout(coordinator: Coordinator) -> None:
-    pushing = asyncio.create_task(coordinator.directory.push(coordinator.register(), lane_pb2.PushRequest()))
+    pushing = asyncio.create_task(coordinator.directory.client.push(coordinator.register(), lane_pb2.PushRequest()))
     await coordinator.pushing.wait()
     await coordinator.time_out()
     coordinator.pushed.set()

@@ -254,7 +254,7 @@ async def test_a_node_that_cannot_reach_another_keeps_its_connection(home: Home)
     connection = first.connection
     request = lane_pb2.PushRequest(node_address=str(second.address), lane_addresses=second.data_addresses)
     with pytest.raises(Unreachable, match="node-02"):
-        await home.nodes.push(first, request)
+        await home.nodes.client.push(first, request)
     assert first.connection is connection
 
 
@@ -344,7 +344,7 @@ async def test_bytes_that_are_sent_unasked_replace_a_broken_chunk(home: Home) ->
     encrypted = memoryview(path.read_bytes())[: home.first.store.size_of(id_)]
     path.write_bytes(bytes(path.stat().st_size))
     signed, _ = home.first.office.upload(OWN, b"", len(encrypted))
-    await home.nodes.store_chunk(home.nodes.all()[0], signed, id_, encrypted)
+    await home.nodes.client.store_chunk(home.nodes.all()[0], signed, id_, encrypted)
     home.first.store.check(id_)
 
 
@@ -417,12 +417,12 @@ async def test_a_chunk_whose_deletion_outlasts_the_call_does_not_count(
     chunk, node = (id_, home.first.store.size_of(id_)), home.nodes.all()[0]
     stalled, goes_on = threading.Event(), threading.Event()
     monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
-    deleting = asyncio.create_task(home.nodes.delete_chunks(node, [id_]))
+    deleting = asyncio.create_task(home.nodes.client.delete_chunks(node, [id_]))
     await asyncio.to_thread(stalled.wait, 10)
     deleting.cancel()
     await home.nodes.close()
     try:
-        assert not await home.nodes.present_on(node, b"", [chunk])
+        assert not await home.nodes.client.present_on(node, b"", [chunk])
     finally:
         goes_on.set()
 
@@ -461,7 +461,7 @@ async def test_a_withheld_object_does_not_look_like_an_absent_recipient(
         node_address=str(second.address), lane_addresses=second.data_addresses, signed_ticket=signed, chunk_ids=[id_]
     )
     with pytest.raises(Misconfigured, match="InvalidObjectState\n  restore it"):
-        await home.nodes.push(first, request)
+        await home.nodes.client.push(first, request)
 
 
 async def test_a_file_is_repaired_onto_nodes_that_have_room_only_together(home: Home) -> None:
@@ -487,7 +487,7 @@ async def test_a_check_leaves_out_the_chunk_that_cannot_be_opened_and_a_move_rep
     path.symlink_to(path)
     await home.nodes.refresh()
     (first, second), chunks = home.nodes.all(), [(id_, home.first.store.size_of(id_)) for id_ in (bad, whole)]
-    assert await home.nodes.present_on(second, b"", chunks, check=True) == {whole}
+    assert await home.nodes.client.present_on(second, b"", chunks, check=True) == {whole}
     await home.drain.move(first, chunks, [second], second)
     home.second.store.check(bad)
 
@@ -499,7 +499,7 @@ async def test_a_chunk_that_one_disk_refuses_is_repaired_onto_another(home: Home
     async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[None]:
         yield await store(chunk.id, chunk.encrypted)
 
-    home.nodes.store_chunk = store = AsyncMock(side_effect=[Misconfigured("the disk fails"), None])
+    home.nodes.client.store_chunk = store = AsyncMock(side_effect=[Misconfigured("the disk fails"), None])
     repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
     await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted))], [])
     assert len({call.args[0].address for call in store.call_args_list}) == 2
@@ -558,10 +558,10 @@ async def test_a_chunk_that_is_sent_during_its_deletion_is_kept(home: Home, monk
     stalled, goes_on, put_many = threading.Event(), threading.Event(), store.put_many
     monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
     monkeypatch.setattr(store, "put_many", lambda chunks: goes_on.set() or put_many(chunks))
-    deleting = asyncio.create_task(home.nodes.delete_chunks(node, [chunk.id]))
+    deleting = asyncio.create_task(home.nodes.client.delete_chunks(node, [chunk.id]))
     await asyncio.to_thread(stalled.wait, 10)
     ticket, _ = home.first.office.upload(OWN, b"", 1000)
-    await home.nodes.store_chunk(node, ticket, chunk.id, chunk.encrypted)
+    await home.nodes.client.store_chunk(node, ticket, chunk.id, chunk.encrypted)
     goes_on.set()
     await deleting
     store.check(chunk.id)
@@ -574,7 +574,7 @@ async def test_a_chunk_on_its_way_to_the_quarantine_does_not_count(home: Home, m
     monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
     moving = asyncio.create_task(asyncio.to_thread(home.first.store.quarantine, id_, "a test"))
     await asyncio.to_thread(stalled.wait, 10)
-    present = await home.nodes.present_on(node, b"", [chunk])
+    present = await home.nodes.client.present_on(node, b"", [chunk])
     goes_on.set()
     await moving
     assert not present

@@ -31,6 +31,7 @@ class Nodes:
         self.fast.chunks = set(chunks)
         self.copied: set[bytes] = set()
         self.listings = 0
+        self.client = self
 
     def node(self, address: str, capacity_bytes: int, labels: dict[str, str]) -> Any:
         status = SimpleNamespace(capacity_bytes=capacity_bytes, free_bytes=0 if labels["type"] == "ssd" else 900 * SIZE)

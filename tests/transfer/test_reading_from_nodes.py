@@ -71,7 +71,7 @@ def directory(*names: str) -> NodeDirectory:
         return {CHUNK.id} if node.address.local_part == "holds" else set()
 
     nodes = NodeDirectory(Mock(), SILENT)
-    nodes.present_on = AsyncMock(side_effect=present_on)
+    nodes.client.present_on = AsyncMock(side_effect=present_on)
     for name in names:
         nodes.register(control_pb2.RegisterNodeRequest(federated_address=name + AT))
     return nodes
@@ -82,7 +82,7 @@ async def test_a_hung_node_delays_one_search(monkeypatch: pytest.MonkeyPatch) ->
     nodes = directory("hangs", "fails", "lacks", "holds")
     locator, found = ChunkLocator(nodes), {CHUNK.id: nodes.all()[-1]}
     assert [await locator.locate([CHUNK]) for _ in range(3)] == [{}, found, found]
-    asked = [call.args[0].address.local_part for call in nodes.present_on.call_args_list]
+    asked = [call.args[0].address.local_part for call in nodes.client.present_on.call_args_list]
     assert asked == ["hangs", "fails", "lacks", "holds", "holds"]
 
 
@@ -92,7 +92,7 @@ async def test_a_ticket_names_one_of_several_nodes(names: str, named: str, calls
     service = Mock(nodes=nodes, relay=Mock(locator=ChunkLocator(nodes)))
     reply = control_pb2.OpenVersionReply(layout=feed_pb2.Layout(pages=[b"name"]), pages=[encode_page([CHUNK])])
     ((_, beginning),) = await FederationService._locate(service, [control_pb2.OpenVersionReply(), reply])
-    assert (reply.holding_node, beginning.node, nodes.present_on.call_count) == (named, nodes.all()[-1], calls)
+    assert (reply.holding_node, beginning.node, nodes.client.present_on.call_count) == (named, nodes.all()[-1], calls)
 
 
 def test_a_disk_is_read_directly_only_where_its_node_has_this_very_folder(tmp_path: Path) -> None:

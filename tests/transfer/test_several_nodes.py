@@ -18,7 +18,8 @@ from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
 from collective.transfer.content.upload import ChunkSink, Uploaded, upload_whole
 from collective.transfer.nodes.absent_nodes import holding_lately
-from collective.transfer.nodes.directory import CALL_TIMEOUT_SECONDS, START_SECONDS
+from collective.transfer.nodes.client import CALL_TIMEOUT_SECONDS
+from collective.transfer.nodes.directory import START_SECONDS
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -57,7 +58,7 @@ class Home:
             return named[address.local_part]
 
         self.directory = directory_of(named)
-        self.directory._dial = dial
+        self.directory.client._dial = dial
         self.client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", self.directory.locations()), dial)
 
 

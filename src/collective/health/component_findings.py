@@ -21,7 +21,7 @@ from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import CHECKING, MEMBER_NODE_DOWN, Finding
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.placement import members_without_room
 from collective.wire import lane_pb2

@@ -56,7 +56,8 @@ from collective.identity import Credentials
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.absent_nodes import absent_nodes, lacks_storage, unregistered_nodes
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.sender import ReplicaSender

@@ -24,7 +24,7 @@ from collective.health.history import HealthHistory
 from collective.health.key_safety import reported_lost
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.absent_nodes import nodes_on_record
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be

@@ -85,7 +85,7 @@ class ChunkPlaces:
         on_nodes: list[Set[bytes]] = []
         for node in self.nodes.all():
             try:
-                on_nodes.append(await self.nodes.present_on(node, version.store_id, stored))
+                on_nodes.append(await self.nodes.client.present_on(node, version.store_id, stored))
             except Unreachable:
                 on_nodes.append(frozenset())
                 reply.silent_nodes.append(str(node.address))

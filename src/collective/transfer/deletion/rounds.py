@@ -251,7 +251,7 @@ class Deletion:
                 # first: while a node is away, a commit learns from this record alone that its chunks are gone
                 await self.catalog.change(unneeded.note_deleted, going, set(ids) - set(going))
                 for node in self.nodes.all():
-                    freed += await self.nodes.delete_chunks(node, going)
+                    freed += await self.nodes.client.delete_chunks(node, going)
             await asyncio.sleep(self.rest_seconds)
 
     def is_full(self) -> bool:

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from collective.catalog.queries.reader import Reader
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 
 POLL_SECONDS = 0.2
 RESTART_SECONDS = 10.0  # a mount sends nothing else meanwhile, and must answer the recall of a lease within 15

@@ -9,7 +9,8 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.layout import decode_page, encrypted_size, is_chunk_list
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2
 
 Chunks = list[tuple[bytes, int]]  # (id, encrypted size)
@@ -45,7 +46,7 @@ def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:
 
 async def list_chunks(directory: NodeDirectory, nodes: Iterable[NodeRecord], rest_seconds: float = 0.0) -> ChunkIndex:
     """The chunks on these nodes, with encrypted sizes. It pauses for `rest_seconds` after each portion, and raises what
-    `NodeDirectory.chunks_after` raises."""
+    `NodeClient.chunks_after` raises."""
     chunks = ChunkIndex()
 
     def add(found: Chunks) -> None:
@@ -54,7 +55,7 @@ async def list_chunks(directory: NodeDirectory, nodes: Iterable[NodeRecord], res
 
     for node in nodes:
         after = b""
-        while found := await directory.chunks_after(node, after):
+        while found := await directory.client.chunks_after(node, after):
             await asyncio.to_thread(add, found)
             after = found[-1][0]
             await asyncio.sleep(rest_seconds)

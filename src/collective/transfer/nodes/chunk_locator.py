@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 from collective.core.errors import CollectiveError
 from collective.core.layout import ChunkReference, encrypted_size
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 
 ANSWER_SECONDS = 0.25  # for all nodes together: they answer from memory
 
@@ -30,7 +31,7 @@ class ChunkLocator:
                 break
             try:
                 async with asyncio.timeout_at(now + ANSWER_SECONDS):
-                    for id_ in await self._nodes.present_on(node, b"", [*left.items()]):
+                    for id_ in await self._nodes.client.present_on(node, b"", [*left.items()]):
                         found[id_], node.search_rank = node, -now
                         del left[id_]
             except (CollectiveError, TimeoutError) as error:

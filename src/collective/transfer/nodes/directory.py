@@ -1,8 +1,4 @@
-"""The coordinator's list of this home's storage nodes: where they are, tickets for them, calls to them.
-
-A node registers over gRPC with its own certificate; the coordinator then dials the node when it needs it. The tickets
-that it signs are the only policy that a node ever sees.
-"""
+"""The coordinator's list of this home's storage nodes: their status, which takes new chunks, and which has a chunk."""
 
 from __future__ import annotations
 
@@ -11,97 +7,30 @@ import contextlib
 import errno
 import itertools
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import TypeVar
-
-from google.protobuf.message import Message
+from collections.abc import Callable, Iterable, Sequence
 
 from collective.chunks import CandidateNode, rank_nodes
-from collective.chunks.index import CHUNK_ROW
-from collective.core.address import FederatedAddress, parse_address
+from collective.core.address import parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
-from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, TAG_BYTES, segment_count
+from collective.core.layout import TAG_BYTES, segment_count
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
 from collective.core.tasks import end_all, is_set_within
-from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, READ, WRITE, DataMethod
-from collective.net.data.connection import DataConnection
+from collective.net.calls import HAS, NODE_STATUS
 from collective.net.endpoints import EVERYWHERE, parse_host_port
-from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.nodes.client import HAS_PER_CALL, NodeClient
+from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.peers.dialing import Dial
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
-CALL_TIMEOUT_SECONDS = 10.0
-HAS_PER_CALL = 512
-PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
-CHUNKS_PER_CALL = 8192
-DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
 UNWRITABLE_SECONDS = 60.0  # without a node that can be written to; longer than a restart
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 LATE_SECONDS = 2.0  # an upload waits so long for one node's status while another node can be written to
+START_SECONDS = 20.0  # an upload waits so long for a node that is being started
 REGISTER_SECONDS = 10.0  # for running nodes to register with a coordinator that has started
 PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
-
-
-@dataclass
-class NodeRecord:
-    """One registered node. `places`: where this coordinator dials it. `connection`: the open one, if any."""
-
-    address: FederatedAddress
-    capacity_bytes: int
-    labels: dict[str, str]
-    endpoints: list[feed_pb2.Endpoint]
-    places: list[str]
-    connection: DataConnection | None = None
-    status: lane_pb2.NodeStatusReply | None = None
-    missing: frozenset[bytes] = frozenset()  # ids of chunks it set aside as broken and does not have again
-    reads_many_layouts: bool = False  # of one ticket
-    gate: asyncio.Lock = field(default_factory=asyncio.Lock)
-    is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
-    directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
-    instance_id: bytes | None = None  # in its last status
-    probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
-    search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
-    skipped_until: float = 0.0  # by `holding_now`: after a failed search, for as long as that took
-    silent_since: float = math.inf  # the start of the first failed call after its last answer
-    is_reported_silent: bool = False
-    is_reported_without_heads: bool = False
-    trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
-
-    @property
-    def room(self) -> lane_pb2.NodeStatusReply | None:
-        """Its status while its disk can be written to: a read-only one is not full, and no safe place for a chunk."""
-        return None if self.status is None or self.status.is_read_only else self.status
-
-    @property
-    def withholds_chunks(self) -> bool:
-        """Whether it does not answer, and may have some."""
-        return self.status is None and not self.is_empty
-
-    @property
-    def is_unreachable(self) -> bool:
-        """Whether it gave no status, and has not been connected since: a call would probably wait for its timeout."""
-        return self.is_reported_silent and (self.connection is None or self.connection.is_closed)
-
-    @property
-    def has_failed_disk(self) -> bool:
-        """Whether it gave an error in place of its status. Its index may still list the chunks."""
-        return self.status is None and bool(self.trouble[0])
-
-    @property
-    def is_bucket(self) -> bool:
-        """Whether its status names an object store."""
-        return self.status is not None and self.status.storage_path.startswith("s3://")
-
-    @property
-    def data_addresses(self) -> list[str]:
-        """Where other components may dial it; last the places that may be valid on this machine only."""
-        return list(dict.fromkeys([*(endpoint.lane for endpoint in self.endpoints), *self.places]))
-
-    def location(self) -> control_pb2.NodeLocation:
-        return control_pb2.NodeLocation(address=str(self.address), lane_addresses=self.data_addresses)
 
 
 def free_together(statuses: Iterable[lane_pb2.NodeStatusReply]) -> int:
@@ -132,16 +61,11 @@ def reachable_addresses(
     return addresses
 
 
-START_SECONDS = 20.0  # an upload waits so long for a node that is being started
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
-
-
 class NodeDirectory:
-    """The member's nodes, and calls to them with one reconnect. Raises Unreachable when a node does not answer."""
+    """Nodes register with their own certificates. `client` calls a single one."""
 
     def __init__(self, dial: Dial, observer: Observer) -> None:
-        self._dial = dial
+        self.client = NodeClient(dial)
         self._observer = observer
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
@@ -154,7 +78,6 @@ class NodeDirectory:
         """This home's nodes as its member record lists them: some may not have registered since the start."""
         self.on_restart: Callable[[], None] = lambda: None
         """Called when a node answers after a restart, which it may have had with a repaired or replaced disk."""
-        self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
         self._starting_until = math.inf
         self._refreshed = -math.inf
@@ -196,8 +119,8 @@ class NodeDirectory:
             self._nodes[str(address)] = record
             self._observer.info("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
-            before, record.connection, record.status = record.connection, None, None  # dialled anew where it is now
-            self._close_if_left(record, before)
+            record.status = None
+            self.client.disconnect(record)
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
         record.endpoints, record.places = endpoints, places
         record.reads_many_layouts = request.reads_many_layouts
@@ -366,9 +289,9 @@ class NodeDirectory:
         found: dict[bytes, NodeRecord] = {}
         silent: list[tuple[NodeRecord, Unreachable]] = []
         for node in nodes:
-            began = now()
+            began, left = now(), [chunk for chunk in chunks if chunk[0] not in found]
             try:
-                there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
+                there = await self.client.present_on(node, store_id, left)
                 found.update(dict.fromkeys(there, node))
                 if there:
                     node.search_rank = -now()
@@ -385,20 +308,6 @@ class NodeDirectory:
         """The order in which to look for chunks: files that follow each other mostly lie on one node."""
         return sorted(self.all(), key=lambda node: (node.is_reported_silent, node.search_rank))
 
-    async def present_on(
-        self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]], *, check: bool = False
-    ) -> set[bytes]:
-        """Which of these chunks (id, encrypted size) one node has; with `check` it does not trust its index. Raises:
-        Unreachable; with `check` also the errors of its disk."""
-        found: set[bytes] = set()
-        for some in by_count(chunks, HAS_PER_CALL):
-            ids, sizes = zip(*some, strict=True)
-            request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes, check=check)
-            reply = await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS if check else CALL_TIMEOUT_SECONDS)
-            found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
-            node.is_empty &= not found
-        return found
-
     async def senders(self, member: str, chunk_ids: Sequence[bytes]) -> tuple[set[bytes], set[bytes]]:
         """Which of these chunks a member sent here lately, and which only others did. A node that does not answer says
         nothing."""
@@ -409,7 +318,7 @@ class NodeDirectory:
                 continue
             for ids in by_count([id_ for id_ in chunk_ids if id_ not in theirs], HAS_PER_CALL):
                 with contextlib.suppress(Unreachable):
-                    reply = await self.call(node, HAS, lane_pb2.HasRequest(chunk_ids=ids, sender=member))
+                    reply = await self.client.call(node, HAS, lane_pb2.HasRequest(chunk_ids=ids, sender=member))
                     theirs.update(itertools.compress(ids, reply.sent))
                     others.update(itertools.compress(ids, reply.sent_by_others))
         return theirs, others - theirs
@@ -507,88 +416,10 @@ class NodeDirectory:
                 served_bytes=node.directly_served_bytes,
             )
             node.directly_served_bytes = 0
-            reply = await self.call(node, NODE_STATUS, request)
+            reply = await self.client.call(node, NODE_STATUS, request)
             if not reply.missing_chunks:
                 return reply, frozenset(missing)
             missing.extend(reply.missing_chunks)
-
-    async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
-        """Have a node send chunks to another node. Its connection stays: `Unreachable` is mostly about the other."""
-        async with self._connected(node) as connection:
-            return await PUSH.ask(connection, request, PUSH_TIMEOUT_SECONDS)
-
-    async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]:
-        """The next chunks on a node past an id: (id, encrypted size), in order; [] at the end.
-
-        Raises: Unreachable, Refused (it is of a version that cannot tell).
-        """
-        request = lane_pb2.ChunksRequest(after=after, limit=CHUNKS_PER_CALL).SerializeToString()
-        async with self._connected(node) as connection:
-            reply = await connection.call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
-        return list(CHUNK_ROW.iter_unpack(reply.body))
-
-    async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int:
-        """Remove chunks for good; the encrypted bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
-        request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
-        return (await self.call(node, DELETE, request, DISK_TIMEOUT_SECONDS)).freed_bytes
-
-    async def read_chunk(self, node: NodeRecord, chunk_id: bytes, size_bytes: int) -> memoryview:
-        """An encrypted chunk, which the node verifies first. Raises: NotFound, Corrupt, Unreachable."""
-        count, into = -(-size_bytes // ENCRYPTED_SEGMENT_BYTES), memoryview(bytearray(size_bytes))
-        request = lane_pb2.ReadRequest(chunk_id=chunk_id, segment_count=count, check=True)
-        async with self._connected(node) as connection:
-            await READ.ask_into(connection, request, DISK_TIMEOUT_SECONDS, into)
-        return into
-
-    async def store_chunk(self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview) -> None:
-        """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
-        Full."""
-        async with self._connected(node) as connection:
-            ticket = lane_pb2.PresentRequest(signed_ticket=signed_ticket)
-            shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
-            request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
-            await WRITE.ask(connection, request, DISK_TIMEOUT_SECONDS, encrypted)
-            node.is_empty = False
-
-    async def call(
-        self,
-        node: NodeRecord,
-        method: DataMethod[_Request, _Reply],
-        request: _Request,
-        timeout_seconds: float = CALL_TIMEOUT_SECONDS,
-    ) -> _Reply:
-        """One call on the node's data connection. After `Unreachable` the node counts as away, and is dialled anew."""
-        began, connection = asyncio.get_running_loop().time(), None
-        try:
-            async with self._connected(node) as connection:
-                reply = await method.ask(connection, request, timeout_seconds)
-        except Unreachable:
-            node.silent_since = min(node.silent_since, began)
-            if node.connection is connection:
-                node.connection = None
-                self._close_if_left(node, connection)
-            raise
-        node.silent_since = math.inf
-        return reply
-
-    @contextlib.asynccontextmanager
-    async def _connected(self, node: NodeRecord) -> AsyncIterator[DataConnection]:
-        """The node's connection, which stays open for the block also when it is replaced meanwhile."""
-        async with node.gate:
-            if node.connection is None or node.connection.is_closed:
-                node.connection = await dial_first(self._dial, node.address, node.places)
-            connection = node.connection
-        self._in_use.append(connection)
-        try:
-            yield connection
-        finally:
-            self._in_use.remove(connection)
-            self._close_if_left(node, connection)
-
-    def _close_if_left(self, node: NodeRecord, connection: DataConnection | None) -> None:
-        """The node would keep it for a quarter of an hour, and count it against this member's limit."""
-        if connection is not None and connection is not node.connection and connection not in self._in_use:
-            connection.abort(Unreachable(f"{node.address} is dialled anew"))
 
     async def close(self) -> None:
         await end_all([task for task in (self._refreshing, *(node.probe for node in self.all())) if task is not None])

@@ -12,7 +12,8 @@ from copy import copy
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from collective.transfer.nodes.directory import NodeRecord, free_together
+from collective.transfer.nodes.directory import free_together
+from collective.transfer.nodes.record import NodeRecord
 
 
 class StorageSpace(NamedTuple):

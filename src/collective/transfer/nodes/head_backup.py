@@ -23,7 +23,8 @@ from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.core.tasks import run_all
 from collective.net.calls import HEADS, KEEP_HEAD
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2, lane_pb2
 
 CALL_SECONDS = 0.8  # an entry waits so long for connected nodes; a slower one counts as away, and gets the head later
@@ -89,7 +90,7 @@ class NodeHeads(FolderHeadKeeper):
     async def _send(self, node: NodeRecord, request: lane_pb2.KeepHeadRequest) -> None:
         assert self._nodes is not None
         try:
-            await self._nodes.call(node, KEEP_HEAD, request, CALL_SECONDS)
+            await self._nodes.client.call(node, KEEP_HEAD, request, CALL_SECONDS)
         except CollectiveError as error:
             _report_failure(node, error, self._observer)
 
@@ -107,14 +108,14 @@ async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Obse
 
     async def one(node: NodeRecord) -> None:
         try:
-            reply = await nodes.call(node, HEADS, lane_pb2.HeadsRequest())
+            reply = await nodes.client.call(node, HEADS, lane_pb2.HeadsRequest())
             rows = [feed_pb2.FeedHead.FromString(row) for row in reply.heads]
             kept = {row.feed_id: row.head for row in rows}
             # read after what the node said: never behind it, unless the database is; it may lack the feed altogether
             doubtful = await write(lambda: unverified(kept))
             for feed_id, here in writer.own_heads().items():
                 if feed_id not in doubtful and kept.get(feed_id) != here:
-                    await nodes.call(node, KEEP_HEAD, _keep_request(feed_id, here))
+                    await nodes.client.call(node, KEEP_HEAD, _keep_request(feed_id, here))
             node.is_reported_without_heads = False
         except (CollectiveError, DecodeError) as error:
             _report_failure(node, error, observer)

@@ -33,7 +33,8 @@ from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.nodes.chunk_locator import ChunkLocator
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_sessions import (
     HANDLES_PER_CONNECTION,
     NodePolicy,

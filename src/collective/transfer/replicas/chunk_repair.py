@@ -337,9 +337,9 @@ class ChunkRepair:
         async def store(id_: bytes, encrypted: memoryview) -> None:
             while len(nodes) > 1:
                 with contextlib.suppress(Full, Misconfigured):  # a broken inode cannot be replaced
-                    return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
+                    return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)
                 del nodes[0]
-            return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
+            return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)
 
         async for _ in self.elsewhere.bring(version, pages, lacking, store):
             pass

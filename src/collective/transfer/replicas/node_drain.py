@@ -22,7 +22,8 @@ from collective.core.observe import Observer
 from collective.net.calls import READ
 from collective.net.methods import Caller
 from collective.transfer.nodes.chunk_lists import Chunks
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
@@ -132,14 +133,14 @@ class NodeDrain:
                 obstacle = error.bare()
         if obstacle is not None:
             raise obstacle
-        if has_moved and is_leaving and not await self.nodes.chunks_after(node, b""):
+        if has_moved and is_leaving and not await self.nodes.client.chunks_after(node, b""):
             self.observer.info("node.emptied", node=str(node.address))
 
     async def _portions(self, node: NodeRecord, *, twice: bool) -> AsyncIterator[Chunks]:
         """A node's chunks. `twice`: each portion again a minute later, as long as new ones follow. A round over a
         large disk takes days, and frees it as it goes."""
         after, again = b"", deque[tuple[float, Chunks]]()
-        while chunks := await self.nodes.chunks_after(node, after):
+        while chunks := await self.nodes.client.chunks_after(node, after):
             after = chunks[-1][0]
             for portion in by_count(chunks, CHUNKS_AT_ONCE):
                 while again and again[0][0] <= self.clock.monotonic():
@@ -170,14 +171,14 @@ class NodeDrain:
         async with self._deleting:  # two nodes that chunks leave must not each count on the other one
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
             staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
-            here = await self.nodes.present_on(node, b"", chunks)
+            here = await self.nodes.client.present_on(node, b"", chunks)
             left = {id_: size for id_, size in chunks if id_ in here}
             for other in staying:
                 async with self._asking_store(other, chunks):
-                    for id_ in await self.nodes.present_on(other, b"", [*left.items()], check=True):
+                    for id_ in await self.nodes.client.present_on(other, b"", [*left.items()], check=True):
                         del left[id_]
             if elsewhere := here - left.keys():
-                await self.nodes.delete_chunks(node, sorted(elsewhere))
+                await self.nodes.client.delete_chunks(node, sorted(elsewhere))
         return left, staying
 
     @asynccontextmanager
@@ -186,7 +187,7 @@ class NodeDrain:
         try:
             yield
         except Unreachable as failure:
-            await self.nodes.present_on(node, b"", chunks)
+            await self.nodes.client.present_on(node, b"", chunks)
             raise UnreadableChunks(failure.message, failure.hint) from failure
 
     async def _copy(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
@@ -203,7 +204,7 @@ class NodeDrain:
                 signed_ticket=signed,
                 chunk_ids=[id_ for id_, _ in chunks],
             )
-            await self.nodes.push(node, request)
+            await self.nodes.client.push(node, request)
         except (Corrupt, NotFound, Misconfigured, Full, Unreachable) as error:
             if len(chunks) > 1:
                 await _singly(chunks, lambda one: self._copy(node, one, wanted))
@@ -211,7 +212,7 @@ class NodeDrain:
             check = lane_pb2.ReadRequest(chunk_id=chunks[0][0], segment_count=1, check=True)
             try:
                 async with self._asking_store(node, chunks):
-                    await self.nodes.call(node, READ, check)
+                    await self.nodes.client.call(node, READ, check)
             except Unreachable:
                 raise
             except CollectiveError:

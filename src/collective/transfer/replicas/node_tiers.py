@@ -15,7 +15,8 @@ from collective.catalog.retention.overflow import longest_unopened
 from collective.chunks import is_fast
 from collective.chunks.index import ChunkIndex
 from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain, UnreadableChunks
 from collective.transfer.time_slices import by_count
 

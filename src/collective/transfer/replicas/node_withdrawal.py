@@ -72,7 +72,7 @@ class NodeWithdrawal:
         node = next((node for node in self.nodes.all() if str(node.address) == address), None)
         if node is None:
             raise Unreachable(f"{name} does not answer")
-        if (await self.nodes.call(node, NODE_STATUS, lane_pb2.NodeStatusRequest())).chunk_count:
+        if (await self.nodes.client.call(node, NODE_STATUS, lane_pb2.NodeStatusRequest())).chunk_count:
             raise Refused(f"{name} is not empty", f"to move its data: collective node drain {name}")
         await self.nodes.withdraw(address)
 

@@ -28,7 +28,8 @@ from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Not
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS, UPLOAD_BYTES_PER_SECOND, TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 

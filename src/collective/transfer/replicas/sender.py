@@ -35,7 +35,8 @@ from collective.core.sizes import MIB, by_size
 from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
@@ -462,7 +463,7 @@ class ReplicaSender:
             answering = [node for node in self.nodes.all() if node.status is not None]
             if not answering and self.own_room_bytes():  # else what others hold is forwarded meanwhile
                 raise
-        return {id_: node for node in answering for id_ in await self.nodes.present_on(node, store_id, chunks)}
+        return {id_: node for node in answering for id_ in await self.nodes.client.present_on(node, store_id, chunks)}
 
     async def _offer(self, member: str, copies: Sequence[_Copy]) -> control_pb2.OfferCopyReply:
         first, *others = copies
@@ -605,14 +606,14 @@ class _Push:
                 bytes_per_second=rate,
             )
             try:
-                return await self.sender.nodes.push(node, request)
+                return await self.sender.nodes.client.push(node, request)
             except (Unreachable, Refused):  # refused: another node has that address in this network
                 if address == self.sender.nodes.carried[0]:
                     raise
             self.worker.relays_until[address] = now() + RELAY_SECONDS
         try:
             return await self.sender.elsewhere.relay(
-                partial(self.sender.nodes.read_chunk, node), chunks, self.offer, rate
+                partial(self.sender.nodes.client.read_chunk, node), chunks, self.offer, rate
             )
         except CollectiveError:  # the node was not the cause
             self.worker.relays_until.pop(address, None)

@@ -1,0 +1,134 @@
+"""The calls of a coordinator to its own storage nodes, over one data connection to each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Sequence
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from collective.chunks.index import CHUNK_ROW
+from collective.core.errors import Unreachable
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
+from collective.net.calls import CHUNKS, DELETE, HAS, PRESENT, PUSH, READ, WRITE, DataMethod
+from collective.net.data.connection import DataConnection
+from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.time_slices import by_count
+from collective.wire import lane_pb2
+
+CALL_TIMEOUT_SECONDS = 10.0
+HAS_PER_CALL = 512
+PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
+CHUNKS_PER_CALL = 8192
+DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
+
+_Request = TypeVar("_Request", bound=Message)
+_Reply = TypeVar("_Reply", bound=Message)
+
+
+class NodeClient:
+    """Dials a node at the first call. Every call raises Unreachable when the node does not answer."""
+
+    def __init__(self, dial: Dial) -> None:
+        self._dial = dial
+        self._in_use: list[DataConnection] = []  # once for each call under way
+
+    async def present_on(
+        self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]], *, check: bool = False
+    ) -> set[bytes]:
+        """Which of these chunks (id, encrypted size) one node has; with `check` it does not trust its index. Raises:
+        Unreachable; with `check` also the errors of its disk."""
+        found: set[bytes] = set()
+        for some in by_count(chunks, HAS_PER_CALL):
+            ids, sizes = zip(*some, strict=True)
+            request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes, check=check)
+            reply = await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS if check else CALL_TIMEOUT_SECONDS)
+            found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
+            node.is_empty &= not found
+        return found
+
+    async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        """Have a node send chunks to another node. Its connection stays: `Unreachable` is mostly about the other."""
+        async with self._connected(node) as connection:
+            return await PUSH.ask(connection, request, PUSH_TIMEOUT_SECONDS)
+
+    async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]:
+        """The next chunks on a node past an id: (id, encrypted size), in order; [] at the end.
+
+        Raises: Unreachable, Refused (it is of a version that cannot tell).
+        """
+        request = lane_pb2.ChunksRequest(after=after, limit=CHUNKS_PER_CALL).SerializeToString()
+        async with self._connected(node) as connection:
+            reply = await connection.call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
+        return list(CHUNK_ROW.iter_unpack(reply.body))
+
+    async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int:
+        """Remove chunks for good; the encrypted bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
+        request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
+        return (await self.call(node, DELETE, request, DISK_TIMEOUT_SECONDS)).freed_bytes
+
+    async def read_chunk(self, node: NodeRecord, chunk_id: bytes, size_bytes: int) -> memoryview:
+        """An encrypted chunk, which the node verifies first. Raises: NotFound, Corrupt, Unreachable."""
+        count, into = -(-size_bytes // ENCRYPTED_SEGMENT_BYTES), memoryview(bytearray(size_bytes))
+        request = lane_pb2.ReadRequest(chunk_id=chunk_id, segment_count=count, check=True)
+        async with self._connected(node) as connection:
+            await READ.ask_into(connection, request, DISK_TIMEOUT_SECONDS, into)
+        return into
+
+    async def store_chunk(self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview) -> None:
+        """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
+        Full."""
+        async with self._connected(node) as connection:
+            ticket = lane_pb2.PresentRequest(signed_ticket=signed_ticket)
+            shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
+            request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
+            await WRITE.ask(connection, request, DISK_TIMEOUT_SECONDS, encrypted)
+            node.is_empty = False
+
+    async def call(
+        self,
+        node: NodeRecord,
+        method: DataMethod[_Request, _Reply],
+        request: _Request,
+        timeout_seconds: float = CALL_TIMEOUT_SECONDS,
+    ) -> _Reply:
+        """One call on the node's data connection. After `Unreachable` the node counts as away, and is dialled anew."""
+        began, connection = asyncio.get_running_loop().time(), None
+        try:
+            async with self._connected(node) as connection:
+                reply = await method.ask(connection, request, timeout_seconds)
+        except Unreachable:
+            node.silent_since = min(node.silent_since, began)
+            if node.connection is connection:
+                self.disconnect(node)
+            raise
+        node.silent_since = math.inf
+        return reply
+
+    def disconnect(self, node: NodeRecord) -> None:
+        """Make the next call dial again. Calls that are under way finish on the old connection."""
+        connection, node.connection = node.connection, None
+        self._close_if_unused(node, connection)
+
+    @contextlib.asynccontextmanager
+    async def _connected(self, node: NodeRecord) -> AsyncIterator[DataConnection]:
+        """The node's connection, which stays open for the block also when it is replaced meanwhile."""
+        async with node.gate:
+            if node.connection is None or node.connection.is_closed:
+                node.connection = await dial_first(self._dial, node.address, node.places)
+            connection = node.connection
+        self._in_use.append(connection)
+        try:
+            yield connection
+        finally:
+            self._in_use.remove(connection)
+            self._close_if_unused(node, connection)
+
+    def _close_if_unused(self, node: NodeRecord, connection: DataConnection | None) -> None:
+        """The node would keep it for a quarter of an hour, and count it against this member's limit."""
+        if connection is not None and connection is not node.connection and connection not in self._in_use:
+            connection.abort(Unreachable(f"{node.address} is dialled anew"))
