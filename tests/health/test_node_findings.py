@@ -10,7 +10,7 @@ from collective.core.address import parse_address
 from collective.health import report
 from collective.health.component_findings import node_findings
 from collective.health.finding import CHECKING
-from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.wire import lane_pb2
 
 OFFERED = 10**12
@@ -60,7 +60,7 @@ def test_nodes_have_a_moment_to_register(monkeypatch: pytest.MonkeyPatch, second
     first, second, third = (f"node-0{number}@alice.media.collective" for number in (1, 2, 3))
     monkeypatch.setattr(report, "unregistered_nodes", lambda reader, nodes: {first, second})
     monkeypatch.setattr(report, "storage_note", lambda *unused: ())
-    nodes = Mock(starting_log="/home/node.log", carried=(first, 0), draining={}, start_error=lambda: ("", ""))
+    nodes = Mock(embedded=EmbeddedNode(first, log="/home/node.log"), draining={})
     service = Mock(nodes=nodes, started_at=0, catalog=Mock(clock=Mock(monotonic=lambda: seconds)))
     status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, free_bytes=OFFERED)
     there = NodeRecord(parse_address(third), OFFERED, {}, [], [], status=status)

@@ -130,9 +130,9 @@ def test_a_renamed_name_is_known_by_the_kernel_and_taken_back_when_others_move_i
     cache = KernelCache(names, 5.0)
     cache.add(names.get(ino), 0.0, ROOT_INO, b"part")
     cache.renamed((ROOT_INO, b"part"), (ROOT_INO, b"film"), 1.0, exchanged=False)
-    assert cache.doubtful_names(ino, 1.0) == [(ROOT_INO, b"film")]
+    assert cache.possibly_stale_names(ino, 1.0) == [(ROOT_INO, b"film")]
     assert stale(cache, 1.0) == [Stale(ROOT_INO, b"film")], "in this library it has that name no more"
-    assert cache.doubtful_names(ino, 1.0) == []
+    assert cache.possibly_stale_names(ino, 1.0) == []
 
 
 def test_what_the_kernel_hears_while_something_is_taken_back_stays_told(names: MemoryNames) -> None:
@@ -151,9 +151,9 @@ def test_a_name_that_became_another_files_is_doubted_while_it_is_known(names: Me
     cache = KernelCache(names, 5.0)
     for ino, now in ((film, 0.0), (better, 1.0)):
         cache.add(names.get(ino), now, ROOT_INO, b"link")
-    assert cache.doubtful_names(film, 2.0) == [(ROOT_INO, b"link")]
+    assert cache.possibly_stale_names(film, 2.0) == [(ROOT_INO, b"link")]
     cache.take_entry((ROOT_INO, b"link"))
-    assert cache.doubtful_names(film, 2.0) == []
+    assert cache.possibly_stale_names(film, 2.0) == []
 
 
 def test_files_that_are_replaced_for_ever_take_no_memory(names: MemoryNames) -> None:

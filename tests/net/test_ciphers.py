@@ -45,7 +45,7 @@ def test_the_processors_features_say_whether_it_has_aes(cpuinfo: str, is_without
     ],
 )
 def test_openssl_can_be_told_to_do_without(mask: str, is_without: bool) -> None:
-    assert processor._is_told_to_do_without(mask) is is_without
+    assert processor._masks_aes(mask) is is_without
 
 
 @pytest.mark.parametrize(("offered", "chosen"), [([CHACHA, AES], CHACHA), ([AES, CHACHA], AES)])

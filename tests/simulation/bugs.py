@@ -163,7 +163,7 @@ def _pulls_are_answered_to_anybody(patch: pytest.MonkeyPatch) -> None:
 
 def _a_lost_reader_keeps_the_key(patch: pytest.MonkeyPatch) -> None:
     """No new key begins when somebody loses READ."""
-    patch.setattr(f"{CATALOG}.datastores._somebody_lost_read", lambda writer, store, now: False)
+    patch.setattr(f"{CATALOG}.datastores._has_lost_a_reader", lambda writer, store, now: False)
 
 
 def _writing_is_not_checked_by_the_owner(patch: pytest.MonkeyPatch) -> None:

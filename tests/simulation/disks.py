@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Care", "Disk"]
 
-CHUNKS_TOLD = 7  # few, so that rounds take several answers
+CHUNKS_PER_REPLY = 7  # few, so that rounds take several answers
 CALL_SECONDS = 0.01
 
 
@@ -58,7 +58,7 @@ class Disk:
 
     async def chunks_after(self, node: Any, after: bytes) -> list[tuple[bytes, int]]:
         await asyncio.sleep(CALL_SECONDS)
-        return sorted(chunk for chunk in self.chunks.items() if chunk[0] > after)[:CHUNKS_TOLD]
+        return sorted(chunk for chunk in self.chunks.items() if chunk[0] > after)[:CHUNKS_PER_REPLY]
 
     async def delete_chunks(self, node: Any, chunk_ids: Sequence[bytes]) -> int:
         await asyncio.sleep(CALL_SECONDS)

@@ -136,13 +136,13 @@ class World:
             self.own, cast(Any, SimpleNamespace(all=tuple)), DOMAINS[0], frozenset(DOMAINS), often_away
         )
         self.gone: set[str] = set()
-        self.restless: set[str] = set()
+        self.gone_lately: set[str] = set()
         self.retry = PlacementRetry(
             self.own,
             self.choose,
             lambda: frozenset(DOMAINS) - self.gone,
             gone=lambda: frozenset(self.gone),
-            restless=lambda: frozenset(self.restless),
+            gone_lately=lambda: frozenset(self.gone_lately),
         )
         self.now = 0.0
         store = self.own.reader.store(self.store)
@@ -240,7 +240,7 @@ async def test_little_moves(world: World) -> None:
     for _ in range(2):
         world.gone = {away}
         sent.append(await world.settle())
-        world.gone, world.restless = set(), {away}
+        world.gone, world.gone_lately = set(), {away}
         assert await world.settle() == 0
     assert sent == [len(its_files), 0]
     after = world.placed()

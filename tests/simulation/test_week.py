@@ -81,7 +81,7 @@ async def live_for_a_week(seed: int, replicas: int, homes_are_known: bool, folde
             history.note(now - 7 * DAY, STEP_SECONDS, {}, {domain: domain in on for domain in DOMAINS[1:]})
     world = World(folder, FILES, replicas, often_away=history.often_away)
     world.retry.gone = lambda: history.gone(DAY)
-    world.retry.restless = lambda: history.gone_lately(DAY)
+    world.retry.gone_lately = lambda: history.gone_lately(DAY)
     looked = found = 0
     before: object = None
     holders: list[frozenset[str]] = []

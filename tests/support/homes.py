@@ -235,7 +235,7 @@ class Home:
         return self.ok("status", "--json").json
 
     def node_pid(self) -> int:
-        """The carried node's process, as soon as it runs."""
+        """The embedded node's process, as soon as it runs."""
         assert self.coordinator is not None
         children = Path(f"/proc/{self.coordinator.pid}/task/{self.coordinator.pid}/children")
 

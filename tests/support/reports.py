@@ -10,6 +10,7 @@ from support.catalogs import FEDERATION
 from collective.catalog import Catalog
 from collective.health.history import HealthHistory
 from collective.health.report import StatusService
+from collective.transfer.nodes.record import EmbeddedNode
 from collective.wire import lane_pb2
 
 
@@ -27,10 +28,8 @@ def status_service(catalog: Catalog) -> StatusService:
             reasons={},
             draining={},
             unchecked=dict,
-            carried=("", 0),
+            embedded=EmbeddedNode(),
             all=list,
-            starting_log="",
-            start_error=lambda: ("", ""),
             start_problems={},
         ),
     )

@@ -47,6 +47,7 @@ from collective.transfer.content.node_client import NodeClient
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
+from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -76,8 +77,8 @@ class Node:
         return self
 
     @property
-    def carried(self) -> tuple[str, int]:
-        return self.domain, 0
+    def embedded(self) -> EmbeddedNode:
+        return EmbeddedNode(self.domain)
 
     def all(self) -> list[Node]:
         return [self]

@@ -24,6 +24,7 @@ from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.nodes.absent_nodes import holding_lately
 from collective.transfer.nodes.directory import NodeDirectory, reachable_addresses
 from collective.transfer.nodes.free_space import JournalDisk, StorageSpace, space_of
+from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.peers.connection_pool import PLACES_PER_NODE, ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -71,7 +72,7 @@ def test_registering_again_is_the_same_node() -> None:
 
 def test_another_node_does_not_take_the_name_of_the_coordinators_own() -> None:
     directory = NodeDirectory(no_dial, SILENT)
-    directory.carried = "node-01@alice.media.collective", 8003
+    directory.embedded = EmbeddedNode("node-01@alice.media.collective", 8003)
 
     def register(lane: str) -> None:
         request = control_pb2.RegisterNodeRequest(

@@ -624,7 +624,7 @@ async def test_a_file_that_came_back_leaves_the_home_that_is_away_each_weekend(w
     back, *_ = world.versions
     overflow.leave(world.alice.writer, (world.store, back), [BOB, CAROL, ALICE])
     world.federation.sync()
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, restless=lambda: {BOB})
+    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, gone_lately=lambda: {BOB})
     assert await again.tick(0.0)
     assert set(world.alice.reader.placed_members(world.store, back)) == {ALICE, CAROL}
 

@@ -173,7 +173,7 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
             "to have both, add --yes; at other homes nothing moves",
         )
     standing = None
-    with suppress(Refused):  # what cannot be read from here can be hidden from nobody here
+    with suppress(Refused):  # hiding a path that this home cannot read does no harm
         standing, above = writer.reader.tree.find(path), path
         while standing is None and (above := above.rpartition(b"/")[0]):
             if (node := writer.reader.tree.find(above)) is not None and not node.is_directory:
@@ -369,7 +369,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
         one for one in store.hosts if one not in hosts and (one in awaiting or holds_copies(writer, store.feed_id, one))
     ]
     hosts = sorted([*hosts, *held_by])
-    rotate = _somebody_lost_read(writer, store, now)
+    rotate = _has_lost_a_reader(writer, store, now)
     if list(store.hosts) == hosts and not rotate:
         return False
     definition = definition_of(writer, store.feed_id)
@@ -385,7 +385,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     return True
 
 
-def _somebody_lost_read(writer: FeedWriter, store: DataStore, now: float) -> bool:
+def _has_lost_a_reader(writer: FeedWriter, store: DataStore, now: float) -> bool:
     """Whether the current key was wrapped for a member that may not read any more."""
     recipients = store_keys.key_recipients(writer.reader, store)
     return writer.reader.readers_among(recipients, store.feed_id, now) != recipients

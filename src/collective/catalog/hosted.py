@@ -81,7 +81,7 @@ def free_for_others(reader: Reader, member: Member) -> int:
 
 def offered_by(reader: Reader, member: Member) -> int:
     """The most that others may still store at a member: what is on its way may be there already for the greater part,
-    and of a home of an earlier version nobody knows how much its own files take."""
+    and homes of earlier releases do not report how much its own files take."""
     record = member.record
     if record is None:
         return 0

@@ -106,7 +106,7 @@ def give_promised(writer: FeedWriter) -> bool:
 
 
 def unconfirmed_members(reader: Reader) -> list[tuple[Invitation, str]]:
-    """Who joined with an own invite and gets access when this home confirms it, with that invite."""
+    """The members that this home invited and has yet to confirm, each with its invite."""
     members, waiting = reader.active_members(), _without_grants(reader, reader.own_domain)
     return [(found, domain) for found, domain in waiting if found.terms.confirm and domain in members]
 

@@ -309,7 +309,7 @@ class Bucket:
         return 0
 
     def set_aside_count(self) -> int:
-        """Without those that are here again: nobody empties a quarantine in a bucket."""
+        """Without those that are here again: a bucket's quarantine is never emptied."""
         return self._index.broken_count()
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:

@@ -58,7 +58,7 @@ class ObjectName(NamedTuple):
 
 
 class ObjectIndex:
-    """Open in one process alone; thread-safe. What it was told is durable when it returns. Every method raises Full or
+    """Open in one process alone; thread-safe. A change is durable when its call returns. Every method raises Full or
     Misconfigured when this machine's disk refuses."""
 
     def __init__(self, path: Path) -> None:

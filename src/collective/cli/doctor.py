@@ -12,7 +12,7 @@ from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
 from collective.daemon.home import Home
-from collective.daemon.home_folder import CARRIED_NODE
+from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2
@@ -56,7 +56,7 @@ def _look(home: Home) -> list[Check]:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
         return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
-    own = f"{CARRIED_NODE}@"  # the disks of the other nodes are on other machines
+    own = f"{EMBEDDED_NODE}@"  # the disks of the other nodes are on other machines
     disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and node["address"].startswith(own)]
     return [
         Check("coordinator", "ok", f"{document['address']} is running"),

@@ -22,7 +22,7 @@ from collective.cli.lazy import LazyGroup
 from collective.cli.printing import note
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_size
-from collective.daemon.home_folder import CARRIED_NODE, HomeFolder, storage_place
+from collective.daemon.home_folder import EMBEDDED_NODE, HomeFolder, storage_place
 from collective.daemon.node import NodeSettings, run_node
 from collective.daemon.runtime import (
     CHILD_STOP_SECONDS,
@@ -124,7 +124,7 @@ def node(
             figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
             settings = replace(
                 given,
-                name=name or CARRIED_NODE,
+                name=name or EMBEDDED_NODE,
                 lane=lane or NODE_DATA_ADDRESS,
                 limits=NodeLimits(*figures),
                 stop_seconds=CHILD_STOP_SECONDS,
@@ -173,7 +173,7 @@ def _with_configuration(
     for warning in (*config_warnings(config), *label_warnings(all_labels)):
         note(warning)
     own = load_node_config(enrolled, {}).node
-    name = given.name or section.address.split("@")[0] or _carried_name(home)
+    name = given.name or section.address.split("@")[0] or _default_name(home)
     _check_enrolled(home, name, own.address)
     return NodeSettings(
         name=name,
@@ -186,10 +186,10 @@ def _with_configuration(
     )
 
 
-def _carried_name(home: HomeFolder) -> str:
+def _default_name(home: HomeFolder) -> str:
     """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
     names = {path.stem for path in home.identity.glob("*.key") if path.with_suffix(".crt").exists()}
-    return names.pop() if len(names) == 1 else CARRIED_NODE
+    return names.pop() if len(names) == 1 else EMBEDDED_NODE
 
 
 def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
@@ -203,6 +203,6 @@ def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
         )
     raise Misconfigured(
         f"{home.path} is not enrolled as a storage node yet",
-        f"at the coordinator: collective enroll token --as {name if name != CARRIED_NODE else 'node-02'};"
+        f"at the coordinator: collective enroll token --as {name if name != EMBEDDED_NODE else 'node-02'};"
         " it prints what to type here",
     )

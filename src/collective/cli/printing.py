@@ -93,7 +93,7 @@ def print_json(document: object) -> None:
 
 
 def confirmed(question: str, *, default: bool = False) -> bool:
-    """Whether a person says yes; nobody does without a terminal."""
+    """Whether the user confirms; False without a terminal."""
     return sys.stdin.isatty() and click.confirm(printable(question), default=default, err=True)
 
 

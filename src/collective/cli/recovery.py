@@ -171,7 +171,7 @@ def recover(
         _recover(Home(home.stolen), code, places, Reachability(endpoints=[]))
     old, new = run(succeed(home, name, reach, without, SystemClock(), waiting))
     say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.")
-    say("Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:")
+    say("The home that admits members is asked to remove the old one. This home then adopts its DataStores:")
     say(f"  collective federation remove {old.partition('.')[0]}")
     say(next_start(home))
     say("Make new recovery words too: collective recovery setup")

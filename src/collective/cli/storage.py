@@ -21,8 +21,8 @@ from collective.cli.report_text import (
 )
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
-from collective.daemon.home_folder import CARRIED_NODE
-from collective.health.component_findings import REMOVE_CARRIED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
+from collective.daemon.home_folder import EMBEDDED_NODE
+from collective.health.component_findings import REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
 from collective.wire import control_pb2
 
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
@@ -47,7 +47,7 @@ def drain(name: str, undo: bool) -> None:
     """
     request = control_pb2.DrainNodeRequest(name=name, undo=undo)
     call(current_folder(), request, control_pb2.DrainNodeReply, need_running=True)
-    last = REMOVE_CARRIED if name == CARRIED_NODE else f"collective node remove {name}"
+    last = REMOVE_EMBEDDED if name == EMBEDDED_NODE else f"collective node remove {name}"
     draining = f"{name} is being emptied. When `collective node list` says that it is empty: {last}"
     print_result({"name": name, "draining": not undo}, [f"{name} is used again." if undo else draining])
 

@@ -21,14 +21,14 @@ class CollectiveError(Exception):
         self.message = message
         self.hint = hint
         self.is_local = False
-        """It names files of this member's machines, which are nobody else's business."""
+        """It names files of this member's machines, which other members must not learn."""
 
     def __str__(self) -> str:
         return f"{self.message}\n  {self.hint}" if self.hint else self.message
 
     def bare(self) -> Self:
-        """The same error, to be kept in a variable or raised once more. One that was raised keeps the frames that it
-        came through, with the buffers in them, and more each time; whoever has this one, like a task, lets go too."""
+        """A copy without a traceback, to keep or raise again. A traceback keeps frames and their buffers alive, so the
+        original loses its own too: a task may still refer to it."""
         self.__traceback__ = None
         return copy.copy(self)
 
@@ -38,13 +38,15 @@ class CollectiveError(Exception):
         return self
 
     def for_others(self) -> Self:
-        """What another member's program is told."""
+        """The error as another member receives it."""
         if not self.is_local:
             return self
-        told = copy.copy(self)
-        told.message = f"the other home has {'no room left on' if isinstance(self, Full) else 'trouble with'} a disk"
-        told.hint, told.is_local = "its owner sees the cause with `collective status`", False
-        return told
+        redacted = copy.copy(self)
+        redacted.message = (
+            f"the other home has {'no room left on' if isinstance(self, Full) else 'trouble with'} a disk"
+        )
+        redacted.hint, redacted.is_local = "its owner sees the cause with `collective status`", False
+        return redacted
 
 
 class Refused(CollectiveError):

@@ -1,4 +1,4 @@
-"""Events that somebody else can cause as often as he likes: told once a minute, with how many there were."""
+"""Rate limit for events that a peer can cause at will: logs each kind once a minute, with a count."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ class RareEvents(Observer):
         self._only = only
         self._observer = observer
         self._clock = clock
-        self._told: dict[tuple[Field, ...], tuple[float, int]] = {}  # -> when, how many since
+        self._logged: dict[tuple[Field, ...], tuple[float, int]] = {}  # -> when, how many since
 
     def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if self._only is not None and name not in self._only:
             self._observer.event(name, severity, **fields)
             return
         now, kind = self._clock.monotonic(), (name, *map(fields.get, DISTINCT))
-        at, since = self._told.get(kind, (-EVERY_SECONDS, 0))
+        at, since = self._logged.get(kind, (-EVERY_SECONDS, 0))
         if now - at < EVERY_SECONDS:
-            self._told[kind] = at, since + 1
+            self._logged[kind] = at, since + 1
             return
-        if len(self._told) >= KINDS_REMEMBERED:
-            self._told.clear()
-        self._told[kind] = now, 0
+        if len(self._logged) >= KINDS_REMEMBERED:
+            self._logged.clear()
+        self._logged[kind] = now, 0
         self._observer.event(name, severity, **fields, **({"times": since + 1} if since else {}))

@@ -21,7 +21,7 @@ from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import (
     ADDITIONS,
-    CARRIED_NODE,
+    EMBEDDED_NODE,
     LAST_FILE,
     HomeFolder,
     bucket_of,
@@ -100,9 +100,9 @@ class Home(HomeFolder):
         from collective.daemon.own_disks import is_mounted, noted_disk
 
         configured = self.storage_path()
-        if bucket_of(configured)[0] or is_mounted(self, CARRIED_NODE, Path(configured)):
+        if bucket_of(configured)[0] or is_mounted(self, EMBEDDED_NODE, Path(configured)):
             return configured
-        return noted_disk(self, CARRIED_NODE) or configured
+        return noted_disk(self, EMBEDDED_NODE) or configured
 
     def check_unused(self, *, recovering: bool = False) -> None:
         """Also raises Misconfigured for prepared settings that are wrong, before a code is used up."""
@@ -171,9 +171,9 @@ class Home(HomeFolder):
         there. A home that remembers no disk may be on a new machine, and needs the heads on the one it gets."""
         from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
 
-        storage, remembered = storage_path or self.last_storage_path(), self.path / f"{CARRIED_NODE}.disk"
+        storage, remembered = storage_path or self.last_storage_path(), self.path / f"{EMBEDDED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
-        return folders, lambda: not remembered.exists() or is_mounted(self, CARRIED_NODE, Path(storage))
+        return folders, lambda: not remembered.exists() or is_mounted(self, EMBEDDED_NODE, Path(storage))
 
     def reading(self) -> contextlib.closing[Reader]:
         """This home's catalogue, read-only, for a `with` block. Raises: Misconfigured when there is no home."""

@@ -24,7 +24,7 @@ from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
 
-CARRIED_NODE = "node-01"  # the one that a coordinator starts itself
+EMBEDDED_NODE = "node-01"  # the one that a coordinator starts itself
 ADDITIONS = "additions.json"  # in `unfinished`: the files to delete if its move into the home is interrupted
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")

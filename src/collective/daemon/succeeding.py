@@ -81,7 +81,7 @@ async def succeed(
 
 async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
     """Until the old member's feeds are back, and the stolen machine is refused. Raises: Refused."""
-    told: list[str] = []
+    reported: list[str] = []
     while True:
         status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
         report = json.loads(status.json)
@@ -92,8 +92,8 @@ async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[
         if recovery is None and not old.lost_machine_keys():
             return
         awaited = list(recovery["awaited"]) if recovery else []
-        if awaited and awaited != told:
-            told = awaited
+        if awaited and awaited != reported:
+            reported = awaited
             waiting(", ".join(map(member_identity, awaited)))
         await asyncio.sleep(LOOK_SECONDS)
 

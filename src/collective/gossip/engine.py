@@ -110,7 +110,7 @@ class Engine:
         return self._finish()
 
     def set_member_list(self, domains: Iterable[str], now: float) -> list[Effect]:
-        """Who is a member now."""
+        """Set the current members."""
         before = set(self.membership.peers)
         self.membership.set_member_list(domains, now)
         for domain in before - self.membership.peers.keys():

@@ -137,7 +137,7 @@ class Membership:
         self._ring = None
 
     def live(self) -> list[str]:
-        """Who can be expected to answer, in the order of the ring. Not to be changed by the caller."""
+        """The members that are expected to answer, in ring order. The caller must not change the result."""
         if self._ring is None:
             self._ring = sorted(domain for domain, peer in self.peers.items() if peer.state in REACHABLE)
         return self._ring

@@ -33,7 +33,7 @@ FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
-REMOVE_CARRIED = "start the coordinator without --storage, then: collective enroll revoke node-01"
+REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 UNREGISTERED = "has not answered since the coordinator started"
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
@@ -41,23 +41,23 @@ REPLACED_MEND = "use the other, and stop this one; before that, `collective get`
 def node_findings(
     nodes: Sequence[NodeRecord],
     draining: Mapping[str, CollectiveError | None],
-    starting_log: str,
+    embedded_log: str,
     start_error: tuple[str, str],
 ) -> Iterable[Finding]:
-    """`draining`: addresses of those that are being emptied, and why one is not. `starting_log`: of the node that the
+    """`draining`: addresses of those that are being emptied, and why one is not. `embedded_log`: of the node that the
     coordinator starts itself, "" when it has none. `start_error`: why that does not work, and the remedy."""
     reason, hint = start_error
-    if starting_log and all(node.address.local_part != "node-01" for node in nodes):
+    if embedded_log and all(node.address.local_part != "node-01" for node in nodes):
         yield Finding(
             "error",
             f"{'node-01' if nodes else 'the storage node'} has not started yet{reason and f': {reason}'}",
-            hint if reason else f"collective logs --process node says why ({starting_log}); it is tried again",
+            hint if reason else f"collective logs --process node says why ({embedded_log}); it is tried again",
             "node-down",
         )
     for node in nodes:
         name = str(node.address)
         if node.status is None:
-            is_own = bool(starting_log) and name.startswith("node-01@")
+            is_own = bool(embedded_log) and name.startswith("node-01@")
             yield _node_down(node, start_error if is_own else None)
             continue
         yield from hold_findings(name, node.status.loop)
@@ -142,8 +142,8 @@ def node_contents(used_bytes: int, chunk_count: int) -> str:
     return format_count(chunk_count, "unreadable chunk") if chunk_count and not used_bytes else format_size(used_bytes)
 
 
-def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], carried: str) -> Iterable[Finding]:
-    """How far nodes are that are being emptied. `carried`: the one that the coordinator starts itself."""
+def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], embedded: str) -> Iterable[Finding]:
+    """How far nodes are that are being emptied. `embedded`: the one that the coordinator starts itself."""
     for node in nodes:
         name = str(node.address)
         if name not in draining or node.status is None:
@@ -154,14 +154,14 @@ def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], carried: 
             yield Finding("note", f"{name} is being emptied: {left} left", mend, "node-draining", name)
         else:
             short = node.address.local_part
-            mend = REMOVE_CARRIED if name == carried else f"collective node remove {short}"
+            mend = REMOVE_EMBEDDED if name == embedded else f"collective node remove {short}"
             mend += f"; to use it again: collective node drain {short} --undo"
             yield Finding("note", f"{name} is empty", mend, "node-draining", name)
 
 
-def storage_note(reader: Reader, nodes: Sequence[NodeRecord], starting_log: str) -> Iterable[Finding]:
+def storage_note(reader: Reader, nodes: Sequence[NodeRecord], embedded_log: str) -> Iterable[Finding]:
     """For a home that has DataStores and was started without storage, perhaps by mistake."""
-    if not nodes and not starting_log and reader.own_datastores():
+    if not nodes and not embedded_log and reader.own_datastores():
         yield Finding(
             "note",
             "this home has no storage node: nothing can be stored in its DataStores from here",

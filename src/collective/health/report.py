@@ -287,17 +287,18 @@ class StatusService:
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:
-        starting_log, (carried, _) = self.nodes.starting_log, self.nodes.carried
-        unregistered, start_error = unregistered_nodes(self.catalog.reader, self.nodes), self.nodes.start_error()
+        embedded = self.nodes.embedded
+        embedded_log = embedded.log
+        unregistered, start_error = unregistered_nodes(self.catalog.reader, self.nodes), embedded.start_error()
         is_starting = self.catalog.clock.monotonic() - self.started_at < REGISTERING_SECONDS
         if is_starting and nodes and unregistered and not start_error[0]:
             yield Finding("warning", "being checked: whether all storage nodes answer", "it ends by itself", CHECKING)
-            starting_log = ""
+            embedded_log = ""
         else:
-            yield from unregistered_findings(unregistered - {carried}, self.nodes.start_problems)
-        yield from node_findings(nodes, self.nodes.draining, starting_log, start_error)
-        yield from drain_notes(nodes, self.nodes.draining, carried)
-        yield from storage_note(self.catalog.reader, nodes, starting_log)
+            yield from unregistered_findings(unregistered - {embedded.address}, self.nodes.start_problems)
+        yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error)
+        yield from drain_notes(nodes, self.nodes.draining, embedded.address)
+        yield from storage_note(self.catalog.reader, nodes, embedded_log)
 
     def _member_findings(self, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:
         """About other members, and who admits them."""

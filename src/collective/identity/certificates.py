@@ -48,7 +48,7 @@ class ComponentKind(StrEnum):
 
 @dataclass(frozen=True)
 class PeerIdentity:
-    """Who a leaf is for; `fingerprint` is SHA-256 of its DER, `not_after` seconds since 1970."""
+    """The subject of a leaf certificate; `fingerprint` is SHA-256 of its DER, `not_after` seconds since 1970."""
 
     address: FederatedAddress
     member_domain: str
@@ -131,7 +131,7 @@ def read_text_extension(certificate: x509.Certificate, oid: x509.ObjectIdentifie
 
 
 def read_identity(certificate: x509.Certificate) -> PeerIdentity:
-    """Who a leaf says it is for; its SANs must say the same. Raises: Corrupt, Refused. Trust is judged elsewhere."""
+    """The subject that a leaf claims; its SANs must match. Raises: Corrupt, Refused. Trust is judged elsewhere."""
     kind_text = read_text_extension(certificate, OID_COMPONENT_TYPE)
     address_text = read_text_extension(certificate, OID_FEDERATED_ADDRESS)
     if not kind_text or not address_text:
@@ -173,7 +173,7 @@ def _check_names(certificate: x509.Certificate, address: FederatedAddress) -> No
 def read_authority(authority: x509.Certificate, federation_domain: str) -> str:
     """The member a CA speaks for, when it is a member CA of the federation and bound to that member's names.
 
-    Raises: Refused. Who signed it, and until when it counts, is judged elsewhere.
+    Raises: Refused. Its issuer and expiry are checked elsewhere.
     """
     try:
         domain = read_text_extension(authority, OID_MEMBER_DOMAIN)

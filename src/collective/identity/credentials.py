@@ -87,7 +87,7 @@ class Credentials:
 
     @cached_property
     def identity(self) -> PeerIdentity:
-        """Who this component is."""
+        """This component's identity."""
         return read_identity(self.certificate)
 
     @cached_property

@@ -63,7 +63,7 @@ class Acceptor:
             self._listeners.pop().close()
 
     def take(self, arrived: socket.socket, address: str) -> None:
-        """Greet whoever is at the other end of a connection, as if it had been accepted from that address."""
+        """Begin the handshake on a connection, as if it had been accepted from that address."""
         network = network_of(address)
         self._make_room(network)
         task = self._tasks.start(self._run(arrived, address))
@@ -101,7 +101,7 @@ class Acceptor:
         try:
             async with asyncio.timeout(self._seconds):
                 await _readable(arrived)
-                if not arrived.recv(1, socket.MSG_PEEK):  # somebody looked whether the port is open
+                if not arrived.recv(1, socket.MSG_PEEK):  # a port probe
                     arrived.close()
                     return
                 await self._greet(arrived, address)

@@ -83,7 +83,7 @@ def check_caller(identity: PeerIdentity, own_domain: str, callers: Who) -> None:
 
 @dataclass(frozen=True)
 class Caller:
-    """Who calls; `identity` None on the home's own Unix socket. `address`: the IP address it calls from, "" there.
+    """A caller; `identity` None on the home's own Unix socket. `address`: the IP address it calls from, "" there.
 
     `attached`: where an answer can have bytes behind its message, they are put here.
     """

@@ -18,7 +18,7 @@ _AES_BIT = 1 << 57  # in its first word
 def lacks_aes() -> bool:
     """Whether the processor has no instructions for AES, or OpenSSL was told not to use them. One of a kind whose
     features are not listed counts as one that has them."""
-    return _is_told_to_do_without(os.environ.get(_MASK, "")) or _is_without(
+    return _masks_aes(os.environ.get(_MASK, "")) or _is_without(
         Path("/proc/cpuinfo").read_text(encoding="ascii", errors="replace")
     )
 
@@ -32,7 +32,7 @@ def _is_without(cpuinfo: str) -> bool:
     return False
 
 
-def _is_told_to_do_without(mask: str) -> bool:
+def _masks_aes(mask: str) -> bool:
     """`~` before a number: these bits are taken away; otherwise they are all that is left."""
     first = mask.partition(":")[0].strip()
     try:

@@ -148,8 +148,8 @@ def limit_rate(connection: socket.socket, bytes_per_second: int) -> None:
 def keep_socket_alive(connection: socket.socket) -> None:
     """Have the kernel probe a connection that is silent for a minute, and end it when three probes are not answered.
 
-    Home routers forget what was silent for a few minutes, although RFC 5382 wants them to wait for two hours. Who waits
-    for an answer asks sooner (net/data/silence).
+    Home routers forget what was silent for a few minutes, although RFC 5382 wants them to wait for two hours. A caller
+    that awaits a reply probes sooner (net/data/silence).
     """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_SECONDS)

@@ -7,7 +7,7 @@ Only SQLite opens the database, its log and its index: who closes a file release
 and the next process that ends would delete the log with what was committed since.
 Source: sqlite.org/howtocorrupt.html (2.2).
 
-A write that fails is rolled back, and the next may succeed. After a failed sync nobody knows what the disk has: the
+A write that fails is rolled back, and the next may succeed. After a failed sync the disk's contents are unknown: the
 kernel reports it once and forgets the pages (Rebello et al., "Can applications recover from fsync failures?", 2020).
 So nothing more is committed then, and who opens the file next has SQLite write anew what the log holds.
 """

@@ -144,7 +144,7 @@ def not_responded(writer: FeedWriter) -> list[str]:
 
 
 def lists_no_others(writer: FeedWriter) -> bool:
-    """Whether a whole home was brought back from a time when it had no others. Who joined since may have received
+    """Whether a whole home was restored from a time when it was the only member. Later members may have received
     entries, so it waits until one connects, or until the user says that there is none."""
     responses = writer.member_responses
     return (
@@ -156,7 +156,7 @@ def lists_no_others(writer: FeedWriter) -> bool:
 
 
 def _others(writer: FeedWriter) -> set[str]:
-    """Who may have received entries of this home, also who joined after its database was saved."""
+    """The members that may have received this home's entries, even if they joined after its database was saved."""
     known = writer.reader.active_members().keys() | (known_contacts(writer) or set())
     return known - writer.reader.removed_members() - {writer.own_domain} - never_connected(writer)
 

@@ -143,7 +143,7 @@ class Reader:
         return set(self.database.column("SELECT domain FROM members WHERE removed"))
 
     def own_member_record(self) -> feed_pb2.Card:
-        """What this home last told the others of itself; empty before it said anything."""
+        """The member record that this home published last; empty before the first."""
         return self.member_record(self.own_domain)
 
     def member_record(self, domain: str) -> feed_pb2.Card:
@@ -151,7 +151,7 @@ class Reader:
         return feed_pb2.Card.FromString(self.database.value("SELECT card FROM cards WHERE domain = ?", domain) or b"")
 
     def chunk_format_of_all(self) -> int:
-        """The newest chunk format that every member reads. Whoever may be given READ later counts too."""
+        """The newest chunk format that every member reads. Any of them may be granted READ later."""
         return min((member.chunk_format for member in self.active_members().values()), default=AES_GCM)
 
     def datastores(self) -> list[DataStore]:

@@ -53,14 +53,16 @@ class SourceRemoval:
         exists. In a pool it spares such files without a probe, which might land on another branch.
         """
         shares, filled = share_devices(), {file.source.parent for file in files}
-        on_shares, doubtful = with_views(shares), []
+        on_shares, unverified = with_views(shares), []
         for file in files:
             with suppress(Refused):  # no mount of this home shows what it may not read
                 if file.status.st_dev in on_shares and file.source not in filled and is_in_library(file.path):
-                    doubtful.append(file)
-        folders = {file.source.parent: os.path.dirname(file.path) for file in doubtful if file.status.st_dev in shares}
+                    unverified.append(file)
+        folders = {
+            file.source.parent: os.path.dirname(file.path) for file in unverified if file.status.st_dev in shares
+        }
         apart = _apart_from_library(folders, is_in_library)
-        self._spared = {file.source for file in doubtful if file.source.parent not in apart}
+        self._spared = {file.source for file in unverified if file.source.parent not in apart}
 
     def remove(self, files: Iterable[LocalFile]) -> None:
         """Files and links that the library has. Folders stay until `remove_folders`."""

@@ -127,10 +127,10 @@ def _differs_from(root: x509.Certificate, named: str) -> str:
 def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> list[str]:
     """A warning when others are given addresses outside of this machine, and it listens on loopback alone."""
     endpoints = context.config.network.endpoints or ()
-    told = [end.address for end in endpoints if is_wanted(None, parse_host_port(end.address)[0])]
-    if not told or is_wanted(None, parse_host_port(settings.listen)[0]):
+    advertised = [end.address for end in endpoints if is_wanted(None, parse_host_port(end.address)[0])]
+    if not advertised or is_wanted(None, parse_host_port(settings.listen)[0]):
         return []
     return [
-        f"other members are told to call {told[0]} (network.endpoints), but this home listens on {settings.listen}"
+        f"other members call {advertised[0]} (network.endpoints), but this home listens on {settings.listen}"
         " alone: unless something forwards calls there, start it with --federation or set coordinator.listen"
     ]

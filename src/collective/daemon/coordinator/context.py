@@ -21,7 +21,7 @@ from collective.daemon.config import CoordinatorConfig
 from collective.daemon.coordinator.certificates import Certificates
 from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.home import Home
-from collective.daemon.home_folder import CARRIED_NODE, bucket_of
+from collective.daemon.home_folder import EMBEDDED_NODE, bucket_of
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
 from collective.health.history import HealthHistory
@@ -149,7 +149,7 @@ class HomeContext:
         """Ask the separate nodes, at their last addresses, for the heads that they keep; before anything is signed."""
         nodes = NodeDirectory(self.dial, self.observer)
         for node in self.catalog.reader.own_member_record().nodes:
-            if node.address.partition("@")[0] != CARRIED_NODE:
+            if node.address.partition("@")[0] != EMBEDDED_NODE:
                 nodes.register(
                     control_pb2.RegisterNodeRequest(federated_address=node.address, endpoints=node.endpoints)
                 )
@@ -195,7 +195,7 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
-    heads.attach(nodes, f"{CARRIED_NODE}@{own_domain}" if node_disk else "")
+    heads.attach(nodes, f"{EMBEDDED_NODE}@{own_domain}" if node_disk else "")
     peer_directory = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds

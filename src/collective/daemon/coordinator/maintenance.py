@@ -72,13 +72,13 @@ class Maintenance:
         """Rounds after changes, and now and then. Ends by cancellation."""
         started = self._now()
         compare = partial(compare_heads, self._catalog.writer, self._nodes, self._catalog.observer, self._catalog.write)
-        status_due, known_nodes, told = 0.0, 0, self._nodes.untrusted
+        status_due, known_nodes, sent_untrusted = 0.0, 0, self._nodes.untrusted
 
         async def look(now: float) -> None:
-            nonlocal status_due, known_nodes, told
-            is_news = self._raise_policy_epoch() or self._nodes.untrusted != told
+            nonlocal status_due, known_nodes, sent_untrusted
+            is_news = self._raise_policy_epoch() or self._nodes.untrusted != sent_untrusted
             if now >= status_due or len(self._nodes.all()) != known_nodes or is_news:
-                told = self._nodes.untrusted
+                sent_untrusted = self._nodes.untrusted
                 status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
                 keeps_absent = now - started < FORGET_NODES_SECONDS
                 await self._guarded("nodes", self._nodes.refresh())

@@ -22,7 +22,7 @@ from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
 from collective.daemon.home import Home
-from collective.daemon.home_folder import CARRIED_NODE, HomeFolder
+from collective.daemon.home_folder import EMBEDDED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import STOP_SECONDS, exit_within, ready, until_stopped
@@ -33,6 +33,7 @@ from collective.net.data.server import DataServer
 from collective.net.endpoints import join_host_port, parse_host_port, reached_from_here
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
+from collective.transfer.nodes.record import EmbeddedNode
 from collective.web import SharedReport, Sources
 from collective.wire import feed_pb2, lane_pb2
 
@@ -112,7 +113,7 @@ async def _serve(
                 if await context.nodes.wait_registered(NODE_START_SECONDS):
                     await context.nodes.refresh()
                 else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
-                    log = context.nodes.starting_log
+                    log = context.nodes.embedded.log
                     context.observer.warning("node.late", seconds=NODE_START_SECONDS, log=log)
             maintenance = parts.maintenance()
             await maintenance.begin()
@@ -143,10 +144,12 @@ def _own_node(context: HomeContext, here: feed_pb2.Endpoint) -> NodeChild:
     arguments += ["--storage", str(settings.storage_bytes), "--storage-path", settings.storage_path]
     arguments += ["--limits", json.dumps(context.config.performance.limits), "--lane", settings.node_lane]
     child = NodeChild(arguments, log, context.clock, context.observer)
-    context.nodes.carried = (f"{CARRIED_NODE}@{context.own.member_domain}", parse_host_port(settings.node_lane)[1])
-    context.nodes.starting_log = str(log)
-    context.nodes.start_error = lambda: (
-        child.error if child.error[0] else context.nodes.start_problems.get(context.nodes.carried[0], ("", ""))
+    address = f"{EMBEDDED_NODE}@{context.own.member_domain}"
+    context.nodes.embedded = EmbeddedNode(
+        address,
+        parse_host_port(settings.node_lane)[1],
+        str(log),
+        lambda: child.error if child.error[0] else context.nodes.start_problems.get(address, ("", "")),
     )
     return child
 
@@ -249,7 +252,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
     return Sources(
         # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape
         report=SharedReport(partial(parts.status.look, fresh=False), context.clock),
-        not_ready=lambda: "the storage node has not started yet" if nodes.starting_log and not nodes.all() else "",
+        not_ready=lambda: "the storage node has not started yet" if nodes.embedded.log and not nodes.all() else "",
         token=lambda: dashboard_token(context.home),
         access=SharedReport(access, context.clock),
         now=context.clock.wall,

@@ -14,7 +14,7 @@ from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
-from collective.daemon.home_folder import CARRIED_NODE
+from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.gossip import LAN, WAN, Self
@@ -88,7 +88,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
     page_backup = PageBackup(
         context.catalog,
         (disk or home.path) / f"pages-{context.own.member_domain}",
-        lambda: disk is None or is_mounted(home, CARRIED_NODE, disk),
+        lambda: disk is None or is_mounted(home, EMBEDDED_NODE, disk),
     )
     return Snapshots(
         maker=SnapshotMaker(

@@ -1,7 +1,7 @@
 """Tells media servers which folders changed, since the kernel reports changes of other homes to no program.
 
 Changes are gathered until there are none for five seconds, a minute at most. By then the mount shows them. A server
-that does not answer is told later.
+that does not answer is notified later.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from collective.mount import MountSettings, real_directory
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
 AGAIN_SECONDS = 60.0
-MOST_FOLDERS = 200  # more are told as the folder that holds all of them
+MOST_FOLDERS = 200  # more are replaced by their common ancestor
 NO_TEXT = re.compile("[\ud800-\udfff]")  # what `os.fsdecode` makes of bytes that are not UTF-8
 
 T = TypeVar("T")
@@ -91,7 +91,7 @@ class MediaServers:
                     yield os.fsdecode(folder.own_path[len(top.rstrip(b"/")) :]).lstrip("/")
 
     def _tell(self, server: MediaServerConfig, folders: set[str]) -> set[str]:
-        """What the server is still to be told."""
+        """The notifications that the server has not received yet."""
         top = PurePosixPath(server.seen_as or self.settings.mountpoint)
         if len(folders) > MOST_FOLDERS:
             folders = {os.path.commonpath([f"/{folder}" for folder in folders])[1:]}

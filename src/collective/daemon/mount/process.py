@@ -57,7 +57,7 @@ PREVIOUS_MOUNT_SECONDS = DRAIN_SECONDS + 4.0  # its process ends by then, unless
 POLL_SECONDS = 0.5  # how often the database is looked at while no coordinator tells of changes
 EVENT_TIMEOUT_SECONDS = 30.0
 AGAIN_SECONDS = 1.0
-MOST_TOLD = 1024  # versions that were read, 18 bytes each in the head of a call
+VERSIONS_PER_CALL = 1024  # versions that were read, 18 bytes each in the head of a call
 
 Work = Callable[[], Coroutine[object, object, None]]
 
@@ -343,8 +343,8 @@ async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator
         try:
             if connection is None or connection.is_closed:
                 connection = await dial_own_coordinator(side)
-            told = list(islice(read, MOST_TOLD))
-            request = lane_pb2.EventsRequest(after=counter, read_versions=told)
+            reported = list(islice(read, VERSIONS_PER_CALL))
+            request = lane_pb2.EventsRequest(after=counter, read_versions=reported)
             read.clear()  # a file of which the coordinator does not hear is read again
             await EVENTS.ask(connection, request, EVENT_TIMEOUT_SECONDS)
         except CollectiveError:

@@ -126,8 +126,8 @@ class FileContents:
         """Wait for room for zeros where nothing is stored, which are kept as the file's size alone.
 
         A program that reserves room writes one into each block where the mount has no call for it: the C library's
-        posix_fallocate does, a million times for 4 GB. There must be room for the file's new size. Who leaves a gap
-        before them wants a file with holes. Raises: Full.
+        posix_fallocate does, a million times for 4 GB. There must be room for the file's new size. A gap before
+        them indicates a sparse file. Raises: Full.
         """
 
         def more() -> int:

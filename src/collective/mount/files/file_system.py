@@ -326,7 +326,7 @@ class FileSystem:
         Raises: OSError (ESTALE), upon which Linux walks the whole path anew. Source: path-lookup.rst, LOOKUP_REVAL.
         """
         node, is_stale = None, False
-        for entry in self._kernel_cache.doubtful_names(ino, self._now()):
+        for entry in self._kernel_cache.possibly_stale_names(ino, self._now()):
             if to_write and self._changes is not None:
                 with suppress(NotFound):  # the folder is gone too
                     await self._changes.refresh_names(entry[0])

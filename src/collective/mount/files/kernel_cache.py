@@ -155,17 +155,17 @@ class KernelCache:
         """The name by which the kernel found this inode last, as long as that is remembered."""
         return self._name_of.get(ino)
 
-    def doubtful_names(self, ino: int, now: float) -> list[Entry]:
+    def possibly_stale_names(self, ino: int, now: float) -> list[Entry]:
         """The names by which the kernel may have found this inode in its cache, except those that are certainly still
         valid."""
-        doubtful = []
+        stale = []
         for entry in (self._name_of.get(ino), *self._earlier_names.get(ino, ())):
             if entry is None or (cached := self._entries.get(entry)) is None:  # it became another file's, and went then
                 continue
             is_its_own = cached[0] == ino or entry is self._name_of.get(ino)  # the last: replaced while it is opened
             if is_its_own and now - self.timeout_seconds <= cached[1] < self._certain_since(entry[0]):
-                doubtful.append(entry)
-        return doubtful
+                stale.append(entry)
+        return stale
 
     def stale_named(self, names: Container[bytes]) -> Iterator[Stale | None]:
         """As `stale`, of the entries with one of these names alone."""
@@ -210,8 +210,8 @@ class KernelCache:
         names.pop(0, None)  # known by their numbers alone
         for parent_ino, wanted in names.items():
             for name, current in self._listed(parent_ino, sorted(wanted)):
-                told = entries.pop((parent_ino, name), None)
-                if told is not None and current.ino != told:
+                cached_ino = entries.pop((parent_ino, name), None)
+                if cached_ino is not None and current.ino != cached_ino:
                     yield Stale(parent_ino, name)
                 elif current.ino in nodes:
                     yield self._compared(nodes.pop(current.ino), current)

@@ -300,16 +300,16 @@ class Operations(pyfuse3.Operations):
         names_alone = self._name_alone.works and not self._listings.needs_attributes(fh, start_id)
         fill: Callable[[pyfuse3.EntryAttributes, Any], pyfuse3.EntryAttributes]
         fill = self._name_alone.fill if names_alone else self._fill
-        reads_on = self._listings.reads_on(fh, start_id)  # who came from elsewhere (seekdir) may want one entry alone
+        reads_on = self._listings.reads_on(fh, start_id)  # after seekdir a program may want only one entry
         is_full = False
         while not is_full and (entries := self._listings.readdir(fh, position, names_alone=names_alone)):
-            told = 0
+            added = 0
             for position, name, node in entries:
                 if not reply(token, name, fill(attributes, node), position):
                     break
-                told += 1
-            sent += entries[:told]
-            is_full = told < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
+                added += 1
+            sent += entries[:added]
+            is_full = added < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
         self._listings.note_listed(fh, start_id, sent, names_alone=names_alone)
 
     @_in_time

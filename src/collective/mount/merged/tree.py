@@ -279,7 +279,7 @@ class MergedTree:
         if known is not None and known.counter == self.change_counter():
             return
         task = self._preparing.get(ino)
-        if task is None:  # of its own: whoever waits may lose patience
+        if task is None:  # a separate task: a waiter may be cancelled
             task = self._preparing[ino] = asyncio.create_task(self._prepare(ino))
             task.add_done_callback(lambda task: self._preparing.pop(ino, None))
         await asyncio.wait({task})

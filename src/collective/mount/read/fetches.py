@@ -254,6 +254,6 @@ def step_of(source: Source) -> int:
 
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:
-    """What was not foreseen, reported and made an error of ours, of a kind that is not tried again."""
+    """Log an unexpected exception, and convert it to an error that is not retried."""
     observer.error("mount.unexpected", doing=doing, kind=type(failure).__name__, reason=str(failure))
     return Corrupt(f"{doing} failed: {failure}")

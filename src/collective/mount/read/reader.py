@@ -173,7 +173,7 @@ class ContentReader:
                 self._prefetch(reference, fetch)
 
     def is_nearly_played(self, content: Content) -> bool:
-        """Whether somebody reads the last quarter in order; said once."""
+        """Whether a program reads the last quarter sequentially; true only once."""
         if content.readahead.proven_bytes < min(PLAYED_BYTES, content.size_bytes // 4):
             return False
         content.last_quarter = content.size_bytes

@@ -45,7 +45,7 @@ FRONT_BYTES = 256  # before the body of an answer given at once: the frame's hea
 
 @dataclass
 class DataCaller:
-    """Who asks, what handlers remember of this connection, and the connection itself, to ask back.
+    """The caller, what handlers remember of this connection, and the connection itself, to ask back.
 
     `memory`: a handler awaits so many bytes for a large answer, once, and answers with them or a part of them; they
     begin at a page's edge, hold what they last held, and are used again when the answer is written.

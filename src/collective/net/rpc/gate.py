@@ -4,8 +4,8 @@
 
 The library alone would give memory to whoever shows a certificate of the federation, also to a member who was removed,
 and wait for silent callers for two minutes. The gate counts connections by member, and follows the frames of HTTP/2 to
-see what requests hold that are not answered yet. A connection that takes more than its member may is cut. Whoever is
-not trusted may call for some seconds, with little, to be told why.
+see what requests hold that are not answered yet. It closes a connection that exceeds its member's limit. An
+untrusted peer may make small calls for a few seconds, so that it receives the reason for its refusal.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from collective.net.tls import Chain, TrustWatch, peer_chain
 CONNECTIONS = 512
 CONNECTIONS_OF_MEMBER = 128  # a home has a few tens of processes
 CALL_BYTES = 128 * KIB  # what a call takes beside its request, with its answer: some 400 calls of one member at once
-REFUSED_SECONDS = 5.0  # for who is not trusted: time to call, and to be told the reason
+REFUSED_SECONDS = 5.0  # for an untrusted peer to make a call and receive the refusal
 REFUSED_BYTES = 4 * CALL_BYTES
 BACKLOG_PAUSE_SECONDS = 0.01
 
@@ -84,7 +84,7 @@ class Gate:
             self._inner = -1
 
     def caller(self, peer: str) -> GateCaller | None:
-        """Who is at the other end, by the library's name for the connection; None when it has ended."""
+        """The peer, by the library's name for the connection; None when it has ended."""
         tunnel = self._tunnels.get(peer.partition(":")[2])
         return tunnel.caller if tunnel is not None else None
 

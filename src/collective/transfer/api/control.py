@@ -275,7 +275,7 @@ def shown(path: bytes) -> str:
 
 
 def actor_of(caller: Caller, own_address: FederatedAddress) -> FederatedAddress:
-    """Who asks: the certificate's word, on the home's own socket this home."""
+    """The caller named in the certificate; on the Unix socket, this home."""
     return caller.identity.address if caller.identity is not None else own_address
 
 

@@ -40,7 +40,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
-NOTES_TOLD = 20
+NOTES_PER_REPLY = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 
 
@@ -259,7 +259,7 @@ class PathChangeService:
         for one in answer.outcomes:
             if one.outcome == submit_pb2.STAGED and one.reason not in reply.notes:
                 reply.notes.append(one.reason)
-            if one.outcome == submit_pb2.CONFLICT and len(reply.notes) < NOTES_TOLD:
+            if one.outcome == submit_pb2.CONFLICT and len(reply.notes) < NOTES_PER_REPLY:
                 reply.notes.append(f"kept as {shown(one.name)}: {one.reason}")
         if not failed:
             return

@@ -20,7 +20,7 @@ from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import HAS, NODE_STATUS
 from collective.net.endpoints import EVERYWHERE, parse_host_port
 from collective.transfer.nodes.client import HAS_PER_CALL, NodeClient
-from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.transfer.peers.dialing import Dial
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -86,11 +86,7 @@ class NodeDirectory:
         self._refreshing: asyncio.Task[None] | None = None
         self.policy_epoch = 0  # of the tickets that nodes still take
         self.untrusted = lane_pb2.Untrusted()  # whose connections nodes close
-        self.carried = "", 0
-        """The node that this coordinator starts itself, and the port of its data connections; 0: any."""
-        self.starting_log = ""  # the log of the node that this coordinator starts itself
-        self.start_error: Callable[[], tuple[str, str]] = lambda: ("", "")
-        """Why that node ended last, and the remedy, where it said so."""
+        self.embedded = EmbeddedNode()
         self.start_problems: dict[str, tuple[str, str]] = {}
         """By address: why a node said that it cannot open its storage, and the remedy; until it registers."""
         self.when_full: Callable[[int], None] = lambda needed_bytes: None
@@ -106,8 +102,12 @@ class NodeDirectory:
         self.withdrawn.discard(str(address))
         self.start_problems.pop(str(address), None)
         places = [endpoint.lane for endpoint in request.endpoints]
-        carried, port = self.carried
-        if port and str(address) == carried and all(parse_host_port(place)[1] != port for place in places):
+        port = self.embedded.port
+        if (
+            port
+            and str(address) == self.embedded.address
+            and all(parse_host_port(place)[1] != port for place in places)
+        ):
             raise Refused(
                 f"{address} is the storage inside the coordinator (--storage), and another node calls itself so",
                 "enrol that one under its own name, at the coordinator: collective enroll token --as node-02",
@@ -213,11 +213,11 @@ class NodeDirectory:
 
     async def _candidates(self) -> list[CandidateNode]:
         """Our nodes as they are now, one of them alive. Raises: Unreachable."""
-        if not self._nodes and self.starting_log and not await self.wait_registered(START_SECONDS):
-            reason, hint = self.start_error()
+        if not self._nodes and self.embedded.log and not await self.wait_registered(START_SECONDS):
+            reason, hint = self.embedded.start_error()
             raise Unreachable(
                 f"this home's storage node has not started yet{reason and f': {reason}'}",
-                hint if reason else f"its log says why: {self.starting_log}",
+                hint if reason else f"its log says why: {self.embedded.log}",
             )
         if not self._nodes and not self._still_awaited():
             raise Unreachable(
@@ -245,7 +245,7 @@ class NodeDirectory:
             for node in self._nodes.values():
                 if node.trouble[0]:
                     raise Unreachable(*node.trouble).local()
-            is_restarted = self.starting_log and self.carried[0] not in self.draining
+            is_restarted = self.embedded.log and self.embedded.address not in self.draining
             start = "it is started again by itself" if is_restarted else "if it does not run, start it"
             raise Unreachable(
                 f"no storage node of this home answers{self._except_draining()}", f"look at its log; {start}"

@@ -112,9 +112,9 @@ async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Obse
             rows = [feed_pb2.FeedHead.FromString(row) for row in reply.heads]
             kept = {row.feed_id: row.head for row in rows}
             # read after what the node said: never behind it, unless the database is; it may lack the feed altogether
-            doubtful = await write(lambda: unverified(kept))
+            in_recovery = await write(lambda: unverified(kept))
             for feed_id, here in writer.own_heads().items():
-                if feed_id not in doubtful and kept.get(feed_id) != here:
+                if feed_id not in in_recovery and kept.get(feed_id) != here:
                     await nodes.client.call(node, KEEP_HEAD, _keep_request(feed_id, here))
             node.is_reported_without_heads = False
         except (CollectiveError, DecodeError) as error:

@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from collective.core.address import FederatedAddress
 from collective.net.data.connection import DataConnection
 from collective.wire import control_pb2, feed_pb2, lane_pb2
+
+
+@dataclass(frozen=True)
+class EmbeddedNode:
+    """The node that a coordinator starts as its child process. The defaults stand for none."""
+
+    address: str = ""
+    port: int = 0  # of its data connections; 0: any
+    log: str = ""
+    start_error: Callable[[], tuple[str, str]] = lambda: ("", "")  # why it last exited, and the remedy, if known
 
 
 @dataclass

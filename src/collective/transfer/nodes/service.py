@@ -60,9 +60,9 @@ from collective.wire import feed_pb2, lane_pb2
 
 SENDERS_KEPT = 32_768  # chunks whose senders are remembered: 256 GiB of films, 7 MB
 UPLOADS_KEPT = 1024  # whose bytes are counted; older ones have ended with their tickets
-MISSING_TOLD = 1024  # ids of 32 bytes: half of a frame's head
+MISSING_PER_REPLY = 1024  # ids of 32 bytes: half of a frame's head
 PATHS_TRIED = 3
-CHUNKS_TOLD = 8192  # 36 bytes each: 0.3 MB, 10 ms
+CHUNKS_PER_REPLY = 8192  # 36 bytes each: 0.3 MB, 10 ms
 PUSHES_AT_ONCE = 4  # chunks on the way to another node: 32 MiB …
 SMALL_PUSHES_AT_ONCE = 48  # … and beside them small ones, which wait for syncs that they share
 SMALL_PUSH_BYTES = 512 * KIB
@@ -372,13 +372,13 @@ class NodeService:
         status.instance_id = self._instance_id
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.storage_path = self.storage_path
-        status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_TOLD))
+        status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_PER_REPLY))
         status.loop.CopyFrom(self.loop())
         return status
 
     async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ChunksRequest.FromString(head)
-        limit = min(request.limit, CHUNKS_TOLD)
+        limit = min(request.limit, CHUNKS_PER_REPLY)
         found = await asyncio.to_thread(self.store.chunks_after, request.after, limit)
         return lane_pb2.ChunksReply().SerializeToString(), (found,)
 

@@ -39,9 +39,9 @@ class NodeWithdrawal:
         registered = {str(node.address) for node in self.nodes.all()}
         return address in registered | nodes_on_record(self.catalog.reader)
 
-    def is_carried(self, address: str) -> bool:
+    def is_embedded(self, address: str) -> bool:
         """Whether the coordinator runs this node itself."""
-        return address == self.nodes.carried[0]
+        return address == self.nodes.embedded.address
 
     async def consequences(self, address: str) -> control_pb2.RevokeMachineReply:
         """What this home lacks without the node. It need not answer; the others must, or nothing is known."""

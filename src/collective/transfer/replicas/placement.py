@@ -58,7 +58,7 @@ class MemberChooser:
     often_away: Callable[[], Set[str]] = frozenset
     surely_room: bool = False
     _known: dict[str, CandidateMember] = field(default_factory=dict)  # at `_known_at`, less what was placed since
-    _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, by the most hopeful count
+    _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, at most
     _known_at: int = -1  # the catalogue's change counter
 
     def __call__(
@@ -110,17 +110,17 @@ class MemberChooser:
             one.domain
             for one in wanted.members
             if one.domain in earlier
-            and min(one.pledge_bytes, self._hopeful(one).free_bytes) >= max(1, earlier[one.domain])
+            and min(one.pledge_bytes, self._optimistic(one).free_bytes) >= max(1, earlier[one.domain])
         ]
         chosen = dict.fromkeys([wanted.writer, *staying, *place_members(wanted)])
         for among in (wanted.members, allowed):
             if len(chosen) < wanted.copies:
-                members = among if self.surely_room else [self._hopeful(one) for one in among]
+                members = among if self.surely_room else [self._optimistic(one) for one in among]
                 chosen |= dict.fromkeys(place_members(replace(wanted, members=members)))
         return tuple(chosen)[: max(1, wanted.copies)]
 
-    def _hopeful(self, member: CandidateMember) -> CandidateMember:
-        """Who edits large files has more room than it seems: each version counts whole. Who is full offers none."""
+    def _optimistic(self, member: CandidateMember) -> CandidateMember:
+        """With the room that it offers, if that is more: the estimate counts chunks that versions share repeatedly."""
         return replace(member, free_bytes=max(member.free_bytes, self._offered[member.domain]))
 
 
@@ -129,10 +129,11 @@ class PlacementRetry:
     """Places versions that found too few members when they were written, once more are there or have room; and takes
     them from members beyond those asked for, once enough others hold them.
 
-    A member that is `gone` keeps what is placed on it, and another one gets a copy too. When it is back there is a copy
-    too many, which is its own: who is away every weekend costs one transfer, and no file was on too few homes. What a
-    member lacks that takes nothing now, since it does not answer or its disk is missing or full, goes to another in its
-    place; so does what it could not show. The writer and this home keep their places then, and another gets a copy too.
+    A member that is `gone` keeps what is placed on it, and another one gets a copy too. When it returns, its own
+    copy is the surplus one, so a home that is away every weekend costs one transfer.
+
+    A member is replaced for a version that it lacks and cannot take now (it is silent, or its disk is missing or full),
+    or whose proof it failed. The writer and this home are never replaced; another member is added.
 
     It goes through all of them, in portions: those that no home has room for hold up no other.
     """
@@ -142,7 +143,7 @@ class PlacementRetry:
     in_step: Callable[[], Set[str]] = frozenset  # members whose newest statements are here now
     own_is_compared: Callable[[], bool] = lambda: True  # whether this home has what it says it holds
     gone: Callable[[], Set[str]] = frozenset  # members that have not answered for so long that they may be lost
-    restless: Callable[[], Set[str]] = frozenset  # members that were gone lately: of copies too many theirs go first
+    gone_lately: Callable[[], Set[str]] = frozenset  # their surplus copies are removed first
     leaving: Container[bytes] = ()  # versions that are on one member more until they left this home
     silent: Set[str] = frozenset()  # members that gossip counts as dead now
     refusing: Callable[[], Set[str]] = frozenset  # members that take no copies, whatever their records say
@@ -229,7 +230,7 @@ class PlacementRetry:
             return False  # nothing is signed there now
         store = self.catalog.reader.store(store_id)
         placements, in_step, is_compared = [], self.in_step(), self.own_is_compared()
-        gone, restless, own = self.gone(), self.restless(), self.catalog.own_domain
+        gone, gone_lately, own = self.gone(), self.gone_lately(), self.catalog.own_domain
         here = copy_totals(self.catalog.reader, "domain", domain=own, store_id=store_id).get(own, CopyTotals())
         may_come, stalled = FETCHED_AT_MOST - here.missing, self._stalled
         snapshots = snapshot_versions(self.catalog.writer)
@@ -247,7 +248,7 @@ class PlacementRetry:
                 if not is_compared or version_id in self.leaving:
                     continue
                 version = store_id, version_id
-                steady = sorted(sorted(there, key=restless.__contains__), key=writer.__ne__)  # its writer first
+                steady = sorted(sorted(there, key=gone_lately.__contains__), key=writer.__ne__)  # its writer first
                 members = [*members_to_keep(self.catalog.writer, version, steady, replicas, in_step), *away]
             elif standing:
                 more = replace(store, replicas=replicas + len(away) + len(idle | stalled) + (own not in standing))

@@ -608,7 +608,7 @@ class _Push:
             try:
                 return await self.sender.nodes.client.push(node, request)
             except (Unreachable, Refused):  # refused: another node has that address in this network
-                if address == self.sender.nodes.carried[0]:
+                if address == self.sender.nodes.embedded.address:
                     raise
             self.worker.relays_until[address] = now() + RELAY_SECONDS
         try:
