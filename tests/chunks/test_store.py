@@ -535,7 +535,7 @@ async def test_a_broken_inode_does_not_delay_the_return_of_other_chunks(
     path.unlink()
     with opening_fails(errno.EACCES):
         store.set_aside_broken(chunk.id for chunk in whole)
-    monkeypatch.setattr("collective.chunks.disk.LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("collective.chunks.quarantine.RETRY_SECONDS", 0.0)
     for missing in (4, 3, 2, 1):
         store.look()
         assert len(store.missing(b"", 9)) == missing

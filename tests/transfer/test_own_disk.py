@@ -12,7 +12,7 @@ from support.clocks import ManualClock
 from support.nodes import CHUNK
 
 from collective.chunks import DiskReader
-from collective.chunks.disk_reader import chunk_file
+from collective.chunks.chunk_file import chunk_path
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.daemon.home_folder import HomeFolder
@@ -85,9 +85,9 @@ async def test_a_hung_disk_hides_no_other_while_the_node_is_off(world, node, fet
 
     def path(folder, *chunk):
         assert folder != hung or answers.wait(5)
-        return chunk_file(folder, *chunk)
+        return chunk_path(folder, *chunk)
 
-    monkeypatch.setattr("collective.chunks.disk_reader.chunk_file", path)
+    monkeypatch.setattr("collective.chunks.disk_reader.chunk_path", path)
     monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("it is off")))
     fetcher.own_disk = OwnDisk(DiskReader(lambda: [hung, tmp_path / "empty", node.folder]), fetcher.clock)
     assert await world.read_all(fetcher) == CONTENT

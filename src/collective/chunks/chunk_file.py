@@ -12,13 +12,15 @@ A direct read begins and ends at edges of blocks, so it needs `room_for` its byt
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Self
 
 from collective.chunks.cached_open import open_cached
@@ -37,6 +39,22 @@ READS_WITHOUT = 64  # … so many reads do not sleep
 
 class BrokenFileError(Exception):
     """A chunk's file is not what was put there."""
+
+
+@contextlib.contextmanager
+def unless_read_only(*other_errors: int) -> Iterator[None]:
+    """A read-only disk keeps its files. A chunk that is deleted or set aside there counts as absent until the next
+    opening, so that the disk can be emptied and holds up no deletion on others."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.EROFS, *other_errors):
+            raise
+
+
+def chunk_path(directory: Path, id_: bytes, size_bytes: int) -> str:
+    """Where a disk keeps a chunk of this encrypted size. Making a `Path` costs more than opening the file."""
+    return f"{directory}/chunks/{id_[0]:02x}/{id_.hex()}-{size_bytes}"
 
 
 def read_exactly(descriptor: int, out: memoryview, offset: int) -> None:

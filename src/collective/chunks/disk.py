@@ -17,32 +17,34 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import json
 import math
 import os
 import re
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import FILE_GONE, FOLDERS, UNREADABLE, NewChunk, OnFound, OnLost, ReadOnlyDisk
-from collective.chunks.chunk_file import BrokenFileError, Descriptors, OpenFile, write_chunk
+from collective.chunks.backend import FOLDERS, NewChunk, OnFound, OnLost, ReadOnlyDisk
+from collective.chunks.chunk_file import (
+    Descriptors,
+    OpenFile,
+    chunk_path,
+    unless_read_only,
+    write_chunk,
+)
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
-from collective.core.backoff import Backoff
+from collective.chunks.quarantine import Quarantine
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
-from collective.core.pools import Branch, branches_of, paths_on_branches, room_bytes
+from collective.core.pools import Branch, branches_of, room_bytes
 from collective.core.whole_files import sync_folder, text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
-REASONS = "reasons.jsonl"
-LOOK_SECONDS = 2.0  # a node that stops waits for `look`
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
@@ -54,26 +56,10 @@ class OtherDisk(Misconfigured):
     """In the folder of a disk lies another one, or none."""
 
 
-@contextlib.contextmanager
-def _unless_read_only(*other_errors: int) -> Iterator[None]:
-    """A read-only disk keeps its files. A chunk that is deleted or set aside there counts as absent until the next
-    opening, so that the disk can be emptied and holds up no deletion on others."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in (errno.EROFS, *other_errors):
-            raise
-
-
 def file_system_name(path: Path) -> bytes:
     """The same for all processes of this machine that look at the same file system, and for no others. Raises:
     OSError."""
     return f"{BOOT_ID.read_text().strip()} {path.stat().st_dev}".encode()
-
-
-def chunk_file(directory: Path, id_: bytes, size_bytes: int) -> str:
-    """Where a disk keeps a chunk of this encrypted size. Making a `Path` costs more than opening the file."""
-    return f"{directory}/chunks/{id_[0]:02x}/{id_.hex()}-{size_bytes}"
 
 
 class Disk:
@@ -88,15 +74,9 @@ class Disk:
         self._lock_descriptor = lock_descriptor
         self._opened = os.fstat(lock_descriptor)  # the marker, as it was found in this file system
         self._chunks = directory / "chunks"
-        self._quarantine = directory / "quarantine"
-        self._set_asides = 0
-        self._empty_quarantine = (0, 0)  # that count and the folder's ctime, when it was last found empty
         self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
-        self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
-        self._unreadable_changes = 0  # each ends the pause
-        self._were_unreadable: set[bytes] = set()  # as REASONS lists them when the disk is opened
-        self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
+        self._quarantine = Quarantine(directory, self._files)
         self._committer = GroupCommitter(directory)
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
         self._temporary_ending = f".{secrets.token_hex(4)}.tmp"  # others are left from an earlier opening
@@ -119,9 +99,9 @@ class Disk:
             descriptor, marker = _take_marker(directory, expected_marker)
             disk = cls(directory, descriptor, marker)
             try:
-                with _unless_read_only():
+                with unless_read_only():
                     disk._prepare()
-                disk._were_unreadable = disk.set_aside_ids(UNREADABLE)
+                disk._quarantine.load()
             except BaseException:
                 disk.close()
                 raise
@@ -260,28 +240,7 @@ class Disk:
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
-        """Take back unreadable chunks that pass their check, for LOOK_SECONDS. Those that fail go last."""
-        began = time.monotonic()
-        if not self._retry.is_over(began, self._unreadable_changes):
-            return []
-        self._retry.begin(began)
-        for id_, size_bytes in self._unreadable.copy().items():
-            path = chunk_file(self.directory, id_, size_bytes)
-            try:
-                with OpenFile(path, size_bytes) as file:
-                    file.check(id_)
-            except (BrokenFileError, OSError) as error:
-                if isinstance(error, FileNotFoundError) and os.path.isdir(os.path.dirname(path)):
-                    self._unreadable.pop(id_, None)
-                    self._unreadable_changes += 1
-                elif self._unreadable.pop(id_, None):
-                    self._unreadable[id_] = size_bytes
-            else:
-                self._unreadable_changes += 1
-                if self._unreadable.pop(id_, None):  # else it was replaced and deleted meanwhile
-                    found(id_, size_bytes)
-            if time.monotonic() - began >= LOOK_SECONDS:
-                break
+        self._quarantine.retry_unreadable(found)
         return []
 
     # ------------------------------------------------------------ chunk files
@@ -302,13 +261,8 @@ class Disk:
             except ValueError:
                 continue
             canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
-            if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
-                try:
-                    if id_ in self._were_unreadable or id_ in self._unreadable:
-                        OpenFile(chunk_file(self.directory, id_, size_bytes), size_bytes).close()
-                    yield id_, size_bytes
-                except OSError:
-                    self._unreadable[id_] = size_bytes
+            if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES and self._quarantine.admits(id_, size_bytes):
+                yield id_, size_bytes
 
     def _temporary_file(self, id_: bytes) -> str:
         folder = self.temporary if self.is_local else f"{self._chunks}/{id_[0]:02x}"
@@ -343,17 +297,17 @@ class Disk:
                         os.unlink(temporary)
                 settle(disk_error(error, f"a chunk cannot be written to {self.directory}"))
             else:
-                final = chunk_file(self.directory, id_, len(encrypted))
+                final = chunk_path(self.directory, id_, len(encrypted))
                 written.append(WrittenFile(temporary, final, len(encrypted), descriptor, settle))
         self._committer.submit(*written)
 
     def reading(self, id_: bytes, size_bytes: int) -> OpenFile:
         """Raises: OSError."""
-        return self._files.reading(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
+        return self._files.reading(id_, size_bytes, chunk_path(self.directory, id_, size_bytes))
 
     def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """FUSE and network file systems ask their server at every open."""
-        path = chunk_file(self.directory, id_, size_bytes)
+        path = chunk_path(self.directory, id_, size_bytes)
         return self._files.open_at_once(id_, size_bytes, path) if self.is_local else None
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
@@ -361,74 +315,29 @@ class Disk:
         Misconfigured."""
         going = Path(self._temporary_file(id_))
         try:
-            with contextlib.suppress(FileNotFoundError), _unless_read_only():
-                Path(chunk_file(self.directory, id_, size_bytes)).rename(going)
+            with contextlib.suppress(FileNotFoundError), unless_read_only():
+                Path(chunk_path(self.directory, id_, size_bytes)).rename(going)
         except OSError as error:
             raise disk_error(error, "a chunk cannot be deleted") from error
         self._files.forget(id_)
-        self._unreadable.pop(id_, None)
+        self._quarantine.forget(id_)
         return partial(going.unlink, missing_ok=True)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
-        """Move a chunk file to the quarantine, its reason beside it if there is room. An UNREADABLE one stays in
-        place for `look`; the sync of its reason shows that the disk as a whole works. `look` also takes back a whole
-        copy on another branch of a pool, and a file that was gone only while it moved there.
-
-        Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
-        """
+        """Raises: Misconfigured, OSError."""
         self.ensure_ours()
         (self.directory / MARKER).stat()  # a disk that is not mounted has lost nothing
-        path = Path(chunk_file(self.directory, id_, size_bytes))
-        kept = self._quarantine / path.name
-        while kept.exists():  # set aside before and fetched again since: keep both
-            kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
-        may_be_whole = reason == UNREADABLE or (reason == FILE_GONE and path.exists())
-        with contextlib.suppress(FileNotFoundError), _unless_read_only():
-            self._quarantine.mkdir(mode=0o700, exist_ok=True)
-            if reason not in (UNREADABLE, FILE_GONE):
-                copies = (self._branches and paths_on_branches(path)) or [path]
-                for copy in copies:
-                    if len(copies) > 1 and _is_whole(str(copy), id_, size_bytes):
-                        may_be_whole = True
-                    else:
-                        _move_to_quarantine(copy, kept.name)
-        self._files.forget(id_)
-        self._set_asides += 1
-        line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
-        with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
-            size = log.seek(0, os.SEEK_END)
-            log.seek(max(0, size - 1))
-            torn = log.read(1) not in (b"", b"\n")  # by a power loss: what comes now has a line of its own
-            log.write(b"\n" + line if torn else line)
-            log.flush()
-            os.fsync(log.fileno())
-        if may_be_whole:
-            self._unreadable_changes += 1
-            self._unreadable[id_] = size_bytes
+        self._quarantine.add(id_, size_bytes, reason, is_pool=bool(self._branches))
 
-    def set_aside_ids(self, reason: str = "") -> set[bytes]:
-        """The ids of all chunks that were ever set aside here, or only for this reason. Raises: OSError."""
-        try:
-            lines = (self._quarantine / REASONS).read_text(errors="replace").splitlines()
-        except FileNotFoundError:
-            return set()
-        ids = set()
-        for line in (line for line in lines if reason in line):
-            with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # a power loss tore the line
-                ids.add(bytes.fromhex(json.loads(line)["chunk"].partition("-")[0]))
-        return {id_ for id_ in ids if len(id_) == CHUNK_ID_BYTES}
+    def set_aside_ids(self) -> set[bytes]:
+        """Raises: OSError."""
+        return self._quarantine.ids()
 
     def unreadable_count(self) -> int:
-        return len(self._unreadable)
+        return self._quarantine.unreadable_count()
 
     def set_aside_count(self) -> int:
-        with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
-            state = self._set_asides, self._quarantine.stat().st_ctime_ns
-            if state != self._empty_quarantine:  # a listing wakes the disk, if only for the atime
-                if count := sum(name != REASONS for name in os.listdir(self._quarantine)):
-                    return count
-                self._empty_quarantine = state
-        return 0
+        return self._quarantine.file_count()
 
 
 def _make_on_all_branches(folder: Path) -> None:
@@ -448,25 +357,6 @@ def _make_subfolders(place: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
     for parent in {folder.parent for folder in missing}:
         sync_folder(parent)
-
-
-def _is_whole(path: str, id_: bytes, size_bytes: int) -> bool:
-    with contextlib.suppress(BrokenFileError, OSError), OpenFile(path, size_bytes) as file:
-        file.check(id_)
-        return True
-    return False
-
-
-def _move_to_quarantine(path: Path, name: str) -> None:
-    """A file that a pool does not let leave its folder gets another ending. Raises: OSError."""
-    quarantine = path.parents[2] / "quarantine"
-    quarantine.mkdir(mode=0o700, exist_ok=True)
-    try:
-        path.rename(quarantine / name)
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-        path.rename(path.with_name(f"{name}.broken"))
 
 
 def is_served(directory: Path) -> bool:

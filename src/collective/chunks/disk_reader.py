@@ -8,8 +8,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from collective.chunks.chunk_file import BrokenFileError, OpenFile
-from collective.chunks.disk import chunk_file
+from collective.chunks.chunk_file import BrokenFileError, OpenFile, chunk_path
 from collective.chunks.encryption import range_of
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
@@ -58,7 +57,7 @@ def read_run(
 
 def _open(folder: Path, id_: bytes, size_bytes: int) -> OpenFile:
     try:
-        return OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
+        return OpenFile(chunk_path(folder, id_, size_bytes), size_bytes)
     except OSError as error:  # not there, or the disk is not
         raise NotFound("this disk does not have that chunk") from error
 
