@@ -71,7 +71,12 @@ install_packages() { # names of Debian packages
   step "installing them" install_with_apt "$@" || { say "apt-get could not install: $*"; return 1; }
 }
 
-install_with_apt() { { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@"; } >/dev/null; }
+# Automatic upgrades hold apt's locks for minutes after a machine's first start. The update does not wait for its lock,
+# and also fails for one unreachable repository; the package lists that are there may still do.
+install_with_apt() {
+  apt-get update -qq
+  DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=600 install -y -qq "$@"
+} >/dev/null
 
 # pip, run out of the wheel that Python brings along: putting it into the environment takes longer than all else.
 run_pip() {
