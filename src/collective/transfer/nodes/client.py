@@ -30,7 +30,7 @@ _Request = TypeVar("_Request", bound=Message)
 _Reply = TypeVar("_Reply", bound=Message)
 
 
-class NodeClient:
+class NodeCalls:
     """Dials a node at the first call. Every call raises Unreachable when the node does not answer."""
 
     def __init__(self, dial: Dial) -> None:

@@ -19,7 +19,7 @@ from collective.core.sizes import format_shortfall, format_size
 from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import HAS, NODE_STATUS
 from collective.net.endpoints import EVERYWHERE, parse_host_port
-from collective.transfer.nodes.client import HAS_PER_CALL, NodeClient
+from collective.transfer.nodes.client import HAS_PER_CALL, NodeCalls
 from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.transfer.peers.dialing import Dial
 from collective.transfer.time_slices import by_count
@@ -65,7 +65,7 @@ class NodeDirectory:
     """Nodes register with their own certificates. `client` calls a single one."""
 
     def __init__(self, dial: Dial, observer: Observer) -> None:
-        self.client = NodeClient(dial)
+        self.client = NodeCalls(dial)
         self._observer = observer
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
