@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from collective.cli import versions
 from collective.cli.main import collective
 from collective.cli.printing import json_option, print_result, say
-from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.loss_detection import LossDetector
 
 
 def printed(home: Path, *words: object) -> Any:
@@ -55,7 +55,7 @@ def test_the_option_of_a_group_counts_for_its_commands() -> None:
 
 def test_the_verdict_of_a_home_that_left_has_its_reasons(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Copies are not checked while no coordinator runs, so they are neither a finding nor a reason for a warning."""
-    monkeypatch.setattr(ChunkRepair, "unchecked", lambda self: {b"store": 2})
+    monkeypatch.setattr(LossDetector, "unchecked", lambda self: {b"store": 2})
     (home / "left").touch()
     report = printed(home, "status")
     assert (report["health"], report["findings"]) == ("HEALTH_OK", [])

@@ -160,7 +160,7 @@ def test_no_loss_is_said_to_be_survived_while_own_copies_are_being_checked(feder
     federation.sync()
     service: Any = status_service(alice)
     assert service.document([], {})["datastores"][0]["survives"]
-    service.chunk_repair.unchecked = lambda: {store_id: 1}
+    service.chunk_repair.losses.unchecked = lambda: {store_id: 1}
     assert not service.document([], {})["datastores"][0]["survives"]
 
 

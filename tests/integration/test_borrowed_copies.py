@@ -20,6 +20,7 @@ LIAR = """
 import asyncio
 from collective.transfer.api.federation import FederationService
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.loss_detection import stored_pages
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas.receiver import ReplicaReceiver
 
@@ -40,10 +41,10 @@ async def complete(self, sender, request):
 async def open_version(self, caller, request):
     version, repair = (request.store_id, request.version_id), repairs[0]
     async with turn:
-        chunks = chunks_of_pages(repair._pages(version))
+        chunks = chunks_of_pages(stored_pages(repair.catalog.reader, version))
         node = await repair.nodes.for_writing(version[1], sum(size for _, size in chunks))
-        if lacking := await repair._lacking(version):
-            await repair._pull(version, lacking, repair._pages(version))
+        if lacking := await repair.losses.lacking(version):
+            await repair._pull(version, lacking, stored_pages(repair.catalog.reader, version))
     asyncio.create_task(forget(node, [id_ for id_, _ in chunks]))
     return await opened(self, caller, request)
 

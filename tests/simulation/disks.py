@@ -119,7 +119,7 @@ class Care:
     async def repair(self) -> None:
         """Claims are compared with the disk, what is lost is stated and had back."""
         now = self._life.clock.monotonic()
-        self._mender._not_before = self.chunk_repair._comparison.due_at = 0.0
+        self._mender._not_before = self.chunk_repair.losses._comparison.due_at = 0.0
         await self._mender.tick(now)
         for _ in range(3):
             self.chunk_repair._pause.until = 0.0

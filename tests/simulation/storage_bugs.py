@@ -10,7 +10,7 @@ import pytest
 
 from collective.catalog.retention import needed_chunks, release, unneeded_chunks
 from collective.transfer.deletion import rounds
-from collective.transfer.replicas import chunk_repair
+from collective.transfer.replicas import loss_detection
 from collective.transfer.writes.commit_service import CommitService
 
 __all__ = ["FOUND_BY", "STORAGE_BUGS"]
@@ -56,7 +56,7 @@ def _commits_do_not_look(patch: pytest.MonkeyPatch) -> None:
 
 def _a_statement_is_enough(patch: pytest.MonkeyPatch) -> None:
     """What a home says that it holds is compared with no disk."""
-    patch.setattr(chunk_repair, "unlisted_chunks", lambda reader, layouts, listing: ({}, set()))
+    patch.setattr(loss_detection, "unlisted_chunks", lambda reader, layouts, listing: ({}, set()))
 
 
 def _nothing_is_ever_deleted(patch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,7 @@ def status_service(catalog: Catalog) -> StatusService:
         SimpleNamespace(
             reasons={},
             draining={},
-            unchecked=dict,
+            losses=SimpleNamespace(unchecked=dict),
             embedded=EmbeddedNode(),
             all=list,
             start_problems={},

@@ -103,7 +103,9 @@ async def test_files_with_the_same_content_are_fetched_once() -> None:
     repair = ChunkRepair(
         Mock(), Mock(all=list, holding_in_reach=AsyncMock(side_effect=lambda *_: dict(stored))), Mock(), Mock()
     )
-    repair._pull, repair._pages = pull, lambda version: [encode_page([ChunkReference(b"c" * 32, 5000)])]
+    repair._pull = pull
+    repair.catalog.reader.layout.return_value.pages = [b"name"]
+    repair.catalog.reader.page.return_value = encode_page([ChunkReference(b"c" * 32, 5000)])
     async with AsyncExitStack() as needing:
         await asyncio.gather(*(repair.fetch((b"store", version), needing) for version in (b"one", b"other")))
     assert len(stored) == 1

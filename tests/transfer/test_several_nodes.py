@@ -186,9 +186,9 @@ async def test_a_broken_chunk_is_stated_as_lost_and_repaired_beside_a_dead_node(
     catalog.reader.layout.return_value.pages = [b"name"]
     catalog.reader.page.return_value = encode_page([ChunkReference(id_, 10)])
     repair = ChunkRepair(catalog, home.directory, Mock(upload=lambda *_: (b"", b"")), Mock(bring=bring))
-    with patch("collective.transfer.replicas.chunk_repair.holdings") as holdings:
+    with patch("collective.transfer.replicas.loss_detection.holdings") as holdings:
         holdings.versions_with_chunks.return_value, holdings.all_lost_here.return_value = {id_: {version}}, {version}
-        await repair._state_losses()
+        await repair.losses._state_losses()
     catalog.change.assert_awaited_once_with(holdings.lose, [version])
     async with AsyncExitStack() as needing:
         await repair.fetch(version, needing)

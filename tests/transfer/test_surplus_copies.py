@@ -354,8 +354,8 @@ async def test_a_loss_that_the_sender_finds_is_stated_before_the_next_comparison
     del world.disks[ALICE].chunks[world.chunks_of(lost[1])[0]]
     await care.tick(2.0)
     assert ALICE in world.alice.reader.holders(*lost)
-    care.check_soon(lost)
-    care.check_soon(whole)
+    care.losses.check_soon(lost)
+    care.losses.check_soon(whole)
     await care.tick(3.0)
     assert [ALICE in world.alice.reader.holders(*version) for version in (lost, whole)] == [False, True]
 
@@ -365,14 +365,16 @@ async def test_an_owner_with_a_new_disk_gives_up_no_copy(world: World) -> None:
     world.ask_for(1)
     world.disks[ALICE].chunks.clear()
     care = repair(world)
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.has_compared)
+    again = PlacementRetry(
+        world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.losses.has_compared
+    )
     await again.tick(0.0)
     assert world.placed() == {(ALICE, BOB, CAROL)}
-    assert care.unchecked() == {world.store: 3}, "held on its word alone"
+    assert care.losses.unchecked() == {world.store: 3}, "held on its word alone"
     for now in (1.0, 2.0, 3.0):
         await care.tick(now)
-    assert care.has_compared()
-    assert care.unchecked() == {}
+    assert care.losses.has_compared()
+    assert care.losses.unchecked() == {}
     await again.tick(70.0)
     assert world.placed() == {(ALICE, BOB, CAROL)}, "the others have the only copies"
 
@@ -398,14 +400,14 @@ async def test_what_had_no_list_is_compared_once_it_has(world: World) -> None:
     for now in (1.0, 2.0, 3.0):
         await care.tick(now)
     assert ALICE in world.alice.reader.holders(world.store, world.versions[0])
-    assert not care.has_compared()
-    assert care.unchecked() == {world.store: 3}
+    assert not care.losses.has_compared()
+    assert care.losses.unchecked() == {world.store: 3}
     holdings.put_pages(world.alice.writer, dict(pages))  # type: ignore[arg-type]  # by the columns' types
     end_search(world.alice.writer, pages_wanted(world.alice.reader))
     for now in (4.0, 5.0, 6.0):
         await care.tick(now)
     assert world.alice.reader.holders(world.store, world.versions[0]) == [BOB, CAROL]
-    assert care.has_compared()
+    assert care.losses.has_compared()
 
 
 async def test_a_node_that_goes_while_others_are_compared_is_noticed(world: World) -> None:
@@ -418,7 +420,7 @@ async def test_a_node_that_goes_while_others_are_compared_is_noticed(world: Worl
         there = await holding(store, chunks)
         disk.holding = holding
         disk.chunks.clear()
-        care.compare_soon()
+        care.losses.compare_soon()
         return there
 
     disk.holding = leaves_then
@@ -716,7 +718,9 @@ async def test_an_owner_whose_node_is_away_gives_up_no_copy(world: World) -> Non
     (node,) = world.disks[ALICE].all()
     status, node.status = node.status, None
     world.ask_for(1)
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.has_compared)
+    again = PlacementRetry(
+        world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.losses.has_compared
+    )
     await again.tick(0.0)
     assert world.placed() == {(ALICE, BOB, CAROL)}
     node.status = status
@@ -891,19 +895,19 @@ def test_holders_that_answer_are_asked_first() -> None:
 
 
 async def test_a_new_datastore_is_compared_unless_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("collective.transfer.replicas.chunk_repair.COMPARED_AT_ONCE", 2)
+    monkeypatch.setattr("collective.transfer.replicas.loss_detection.COMPARED_AT_ONCE", 2)
     care = repair(world)
     await care.tick(1.0)
     with monkeypatch.context() as patch:
         patch.setattr(Disk, "chunks_after", Mock(side_effect=AssertionError("the disk is listed again")))
         datastores.create_datastore(world.alice.writer, b"/empty", feed_pb2.MEDIA, 1, {})
         await care.tick(1.5)
-        assert care.has_compared()
+        assert care.losses.has_compared()
     store = datastores.create_datastore(world.alice.writer, b"/new", feed_pb2.MEDIA, 1, {}).feed_id
     not_on_disk = put_versions(world.alice, store, 3, [ALICE])
-    assert not care.has_compared()
+    assert not care.losses.has_compared()
     await care.tick(2.0)
-    assert care.has_compared()
+    assert care.losses.has_compared()
     assert holdings.all_lost_here(world.alice.writer) == {(store, version) for version in not_on_disk}
 
 
@@ -914,7 +918,7 @@ async def test_an_empty_node_that_holds_up_the_comparison_counts_as_silent(world
     node.status, node.is_empty = None, True
     await care.tick(2.0)
     assert not node.withholds_chunks
-    care.compare_soon()
+    care.losses.compare_soon()
     await care.tick(3.0)
     assert node.withholds_chunks
 

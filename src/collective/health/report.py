@@ -115,7 +115,7 @@ class StatusService:
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
         changes = ChangesReport(self.catalog, [journal for journal in self.journals() if journal.reason])
         invited = {member.domain for member in reader.members() if member.record is None}
-        unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
+        unchecked, moved = self.chunk_repair.losses.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)
         own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]
         silent_nodes = {domain: names for safety in stores for domain, names in safety.silent_nodes.items()}

@@ -61,20 +61,22 @@ class Storage:
         self.chunk_repair = ChunkRepair(
             catalog, nodes, tickets, elsewhere, context.guard, present, context.peer_directory.away
         )
-        nodes.on_restart = self.chunk_repair.compare_soon
+        nodes.on_restart = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(
             catalog,
             nodes,
             coordinators,
             elsewhere,
             lambda: context.copy_rate.now(clock.wall()),
-            self.chunk_repair.check_soon,
+            self.chunk_repair.losses.check_soon,
             present,
             context.copy_waiters,
             nodes.room_if_full,
         )
-        unconfirmed = partial(unconfirmed_members, catalog, coordinators, present, self.chunk_repair.has_compared)
-        self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain, unconfirmed)
+        unconfirmed = partial(
+            unconfirmed_members, catalog, coordinators, present, self.chunk_repair.losses.has_compared
+        )
+        self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair.losses, self.drain, unconfirmed)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
         self.orphaned_copies = OrphanedCopies(catalog, self.kept_copies)
         self.popular_copies = PopularCopies(

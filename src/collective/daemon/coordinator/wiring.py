@@ -184,7 +184,7 @@ class CoordinatorServices:
             endpoints=context.endpoints,
             relay=self.storage.relay,
             reached_at=self.inbound.reached_at,
-            has_compared=self.storage.chunk_repair.has_compared,
+            has_compared=self.storage.chunk_repair.losses.has_compared,
             on_registration=self.local_nodes.registered,
         )
 
@@ -209,7 +209,7 @@ class CoordinatorServices:
             context.catalog,
             context.choose_members,
             storage.deletion.in_step,
-            storage.chunk_repair.has_compared,
+            storage.chunk_repair.losses.has_compared,
             lambda: context.history.gone(after_seconds) | failed_members(context.catalog.writer),
             lambda: context.history.gone_lately(after_seconds),
             storage.overflow.leaving,

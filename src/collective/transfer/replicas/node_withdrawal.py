@@ -16,7 +16,7 @@ from collective.net.calls import NODE_STATUS
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_lists import Chunks, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.replicas.chunk_repair import COMPARED_AT_ONCE, ChunkRepair
+from collective.transfer.replicas.loss_detection import COMPARED_AT_ONCE, LossDetector
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
@@ -30,7 +30,7 @@ class NodeWithdrawal:
 
     catalog: Catalog
     nodes: NodeDirectory
-    repair: ChunkRepair
+    losses: LossDetector
     drain: NodeDrain
     unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
 
@@ -80,7 +80,7 @@ class NodeWithdrawal:
         """Stop using the node. What only it had is stated as lost, and fetched from other homes."""
         await self.nodes.withdraw(address)
         self.drain.forget(address)
-        self.repair.compare_soon()
+        self.losses.compare_soon()
 
     async def _chunks_elsewhere(self, address: str) -> ChunkIndex:
         """All that is on the other nodes. Raises: Unreachable (one of them is away), Refused."""

@@ -46,7 +46,7 @@ class OrphanedCopies:
             return
         await self._release_adopted(stores)
         copies = [copy_totals(reader, "domain", store_id=store.feed_id) for store in stores]
-        if repair.has_compared() and self._pause.is_over(now, (copies, frozenset(repair.present))):
+        if repair.losses.has_compared() and self._pause.is_over(now, (copies, frozenset(repair.present))):
             self._pause.begin(now)
             for store in stores:
                 try:
