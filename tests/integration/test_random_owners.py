@@ -26,8 +26,8 @@ REPAIR_SECONDS = 240
 SHORT_DAYS = """
 from collective.catalog.retention import conditions, unneeded_chunks as unneeded
 from collective.transfer.deletion import rounds
-from collective.transfer.replicas import overflow, placement
-conditions.DAY_SECONDS = placement.SURPLUS_SECONDS = 10
+from collective.transfer.replicas import overflow, rebalancing
+conditions.DAY_SECONDS = rebalancing.SURPLUS_SECONDS = 10
 unneeded.LISTED_SECONDS, unneeded.UNLISTED_SECONDS, unneeded.POSTPONED_SECONDS = 2, 30, 7
 rounds.NOTE_SECONDS, rounds.LEAST_SECONDS, rounds.LOOK_SECONDS, rounds.RETRY_SECONDS = 2, 4, 2, 10
 overflow.FREE_PART, overflow.LOOK_SECONDS, overflow.overflow.LEAST_BYTES = 1, 3, 60_000  # every disk counts as full

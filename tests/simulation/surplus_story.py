@@ -15,7 +15,7 @@ from simulation.storage_story import StorageStory
 from collective.catalog import DataStore, datastores, holdings
 from collective.catalog.retention import surplus_copies
 from collective.core.errors import CollectiveError
-from collective.transfer.replicas.placement import PlacementRetry
+from collective.transfer.replicas.rebalancing import Rebalancer
 
 __all__ = ["SurplusStory", "forget_to_state_what_is_given_up"]
 
@@ -51,7 +51,7 @@ class SurplusStory(StorageStory):
 
         silent = {domain for domain, state in life.gossiping.states().items() if not state.connected}
         gone = frozenset(domain for domain in sorted(silent) if self.random.random() < 0.5)  # for long enough
-        again = PlacementRetry(life.catalog, choose, lambda: self._in_step(life), gone=lambda: gone, silent=silent)
+        again = Rebalancer(life.catalog, choose, lambda: self._in_step(life), gone=lambda: gone, silent=silent)
         with suppress(CollectiveError):
             if await again.tick(life.clock.monotonic()):
                 life.notifier.notify()

@@ -31,7 +31,8 @@ from collective.net.data.connection import DataConnection
 from collective.transfer.content.upload import Previous, UploadPlan, upload_content
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.service import NodeService
-from collective.transfer.replicas.placement import MemberChooser, PlacementRetry, choose_hosts
+from collective.transfer.replicas.placement import MemberChooser, choose_hosts
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.wire import feed_pb2, lane_pb2
 
 TB, GB, MB = 10**12, 10**9, 10**6
@@ -137,7 +138,7 @@ class World:
         )
         self.gone: set[str] = set()
         self.gone_lately: set[str] = set()
-        self.retry = PlacementRetry(
+        self.retry = Rebalancer(
             self.own,
             self.choose,
             lambda: frozenset(DOMAINS) - self.gone,

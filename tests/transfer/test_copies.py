@@ -51,7 +51,7 @@ from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
-from collective.transfer.replicas.placement import PlacementRetry
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.transfer.writes.upload_service import UploadService
@@ -418,7 +418,7 @@ async def test_what_a_removed_member_held_is_placed_on_another(world: World) -> 
     def choose(store: object, version_id: bytes, encrypted_bytes: int, writer: str) -> list[str]:
         return [writer] if version_id in hopeless else [writer, CAROL]
 
-    again = PlacementRetry(alice, choose)
+    again = Rebalancer(alice, choose)
     assert await again.tick(0.0)
     assert not await again.tick(0.5)
     placed = {version for version in versions if alice.reader.placed_members(store_id, version) == [ALICE, CAROL]}
@@ -648,7 +648,7 @@ async def test_what_is_said_to_be_on_its_way_is_what_arrives(world: World, seed:
                 release.release_ended(alice.writer, store_id, release.Rule(release.ALL_OF_THEM), 0)
             case 4:
                 store_of(world, random.randint(1, 3))
-                await PlacementRetry(alice, lambda *wanted: [ALICE, BOB, CAROL]).tick(0.0)
+                await Rebalancer(alice, lambda *wanted: [ALICE, BOB, CAROL]).tick(0.0)
             case _:
                 files += put_versions(alice, store_id, 1, members)
         check_copies(alice)
@@ -977,7 +977,7 @@ async def test_what_a_host_refuses_for_a_minute_goes_to_another(world: World, fi
     version, *_ = put_versions(alice, store_id, files, [ALICE, BOB])
     world.federation.sync()
     world.pledge_bytes = 0
-    retry = PlacementRetry(alice, lambda *wanted: [ALICE, BOB, CAROL], refusing=maker.refusing)
+    retry = Rebalancer(alice, lambda *wanted: [ALICE, BOB, CAROL], refusing=maker.refusing)
     for host in (BOB, CAROL, CAROL, CAROL):
         await world.rounds(maker, 1)
         await retry.tick(world.federation.clock.monotonic())
@@ -992,7 +992,7 @@ async def test_what_a_host_refuses_for_a_minute_goes_to_another(world: World, fi
 async def test_a_host_that_refuses_a_film_stands_in_for_a_silent_one(world: World) -> None:
     store_id, alice = store_of(world), world.federation.catalogs["alice"]
     (photo,) = put_versions(alice, store_id, 1, [ALICE, CAROL])
-    retry = PlacementRetry(alice, lambda *wanted: [ALICE, CAROL, BOB], silent={CAROL}, refusing=lambda: {BOB})
+    retry = Rebalancer(alice, lambda *wanted: [ALICE, CAROL, BOB], silent={CAROL}, refusing=lambda: {BOB})
     for now in (0.0, 3600.0):
         await retry.tick(now)
         assert alice.reader.placed_members(store_id, photo) == [ALICE, BOB]

@@ -21,8 +21,8 @@ from collective.chunks import encrypt_chunk, page_name
 from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas import examiner
 from collective.transfer.replicas.examiner import Examiner
-from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.questions import DAY_SECONDS, Answer, Question
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -106,7 +106,7 @@ async def test_a_new_copy_counts_once_it_was_shown(world: World) -> None:
     await world.asks.rounds(1)
     assert world.holders(shown) == [ALICE, BOB]
     assert world.holders(lacking) == [ALICE]
-    again = PlacementRetry(world.alice, lambda store, *_: [ALICE, BOB, CAROL][: store.replicas])
+    again = Rebalancer(world.alice, lambda store, *_: [ALICE, BOB, CAROL][: store.replicas])
     assert not await again.tick(0.0)
     await world.asks.rounds(5)
     assert await again.tick(70.0), "it was asked for twice"
@@ -165,7 +165,7 @@ async def test_a_home_that_lost_its_files_is_found_out_within_a_day(world: World
         await world.asks.rounds(1800)
     assert failed_members(world.alice.writer) == {BOB}
     gone = failed_members(world.alice.writer)
-    again = PlacementRetry(world.alice, lambda store, *_: [ALICE, BOB, CAROL][: store.replicas], gone=lambda: gone)
+    again = Rebalancer(world.alice, lambda store, *_: [ALICE, BOB, CAROL][: store.replicas], gone=lambda: gone)
     assert await again.tick(0.0)
     assert all(CAROL in world.alice.reader.placed_members(world.store, version) for version in versions)
     world.asks.there[BOB] = set(versions)
@@ -293,7 +293,7 @@ async def test_a_copy_that_was_stated_before_it_was_placed_counts_once_it_was_sh
     holdings.hold(world.bob.writer, world.store, [shown, lacking])
     world.federation.sync()
     world.asks.there[BOB] = {shown}
-    assert await PlacementRetry(world.alice, lambda *_: [ALICE, BOB]).tick(0.0)
+    assert await Rebalancer(world.alice, lambda *_: [ALICE, BOB]).tick(0.0)
     assert world.holders(lacking) == [ALICE]
     await world.asks.rounds(1)
     assert (world.holders(shown), world.holders(lacking)) == ([ALICE, BOB], [ALICE])
@@ -369,7 +369,7 @@ async def test_a_list_of_chunks_that_the_owner_lacks_is_fetched_from_the_holder(
 async def test_versions_that_no_home_takes_leave_time_for_other_work(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("collective.transfer.replicas.placement.PLACED_AT_ONCE", 2)
+    monkeypatch.setattr("collective.transfer.replicas.rebalancing.PLACED_AT_ONCE", 2)
     put_versions(world.alice, world.store, 5, [ALICE])
     tried = 0
 
@@ -379,7 +379,7 @@ async def test_versions_that_no_home_takes_leave_time_for_other_work(
         world.federation.clock.advance(1)
         return [ALICE]
 
-    again = PlacementRetry(world.alice, choose_slowly)
+    again = Rebalancer(world.alice, choose_slowly)
     for now, expected in [(0, 2), (4, 4), (8, 5), (70, 5), (300, 7)]:
         assert not await again.tick(now)
         assert tried == expected

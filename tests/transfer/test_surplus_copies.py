@@ -31,12 +31,12 @@ from collective.core.layout import ChunkReference, ids_in_page
 from collective.health.component_findings import lost_file_findings
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.replicas import placement
+from collective.transfer.replicas import rebalancing
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.overflow import Overflow
-from collective.transfer.replicas.placement import PlacementRetry
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.unconfirmed import unconfirmed_members
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -84,7 +84,7 @@ class World:
         return change()
 
     async def place(self, in_step: frozenset[str] = EVERYBODY) -> None:
-        again = PlacementRetry(self.alice, lambda *wanted: [ALICE], lambda: in_step)
+        again = Rebalancer(self.alice, lambda *wanted: [ALICE], lambda: in_step)
         await again.tick(0.0)
         self.federation.sync()
 
@@ -185,7 +185,7 @@ async def test_copies_at_a_home_that_is_gone_are_made_anew(world: World) -> None
     await world.place()
     assert world.placed() == {(ALICE, BOB)}
     gone: set[str] = {BOB}
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, CAROL], lambda: EVERYBODY - gone, gone=lambda: gone)
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, CAROL], lambda: EVERYBODY - gone, gone=lambda: gone)
     assert await again.tick(0.0)
     assert world.placed() == {(ALICE, BOB, CAROL)}, "its own copy counts again when it is back"
     for hour in range(1, 4):
@@ -207,9 +207,9 @@ async def test_what_a_home_without_a_disk_lacks_goes_to_another(world: World) ->
     card.pledge_bytes = 0
     world.bob.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), card=card)])
     world.federation.sync()
-    alone = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB])
+    alone = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB])
     assert not await alone.tick(0.0)
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB, CAROL])
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB, CAROL])
     assert await again.tick(0.0)
     assert world.alice.reader.placed_members(world.store, lost) == [ALICE, CAROL]
     assert {tuple(world.alice.reader.placed_members(world.store, one)) for one in others} == {(ALICE, BOB)}
@@ -221,7 +221,7 @@ async def test_what_a_silent_home_lacks_goes_at_once_to_one_that_answers(world: 
     await world.place()
     (new,) = put_versions(world.alice, world.store, 1, [ALICE, BOB])
     silent: set[str] = set()
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB, CAROL], silent=silent)
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB, CAROL], silent=silent)
     assert not await again.tick(0.0)
     silent |= {BOB, CAROL}
     assert not await again.tick(1.0)
@@ -238,10 +238,10 @@ async def test_an_unchanged_datastore_is_searched_only_once_an_hour(world: World
     """A new version, and a copy that a refusing member loses, are found in the next minute."""
     world.ask_for(2)
     await world.place()
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, CAROL], refusing=lambda: {BOB})
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, CAROL], refusing=lambda: {BOB})
     again.own_is_compared = lambda: is_compared
     with patch(
-        "collective.transfer.replicas.placement.versions_off_target", wraps=holdings.versions_off_target
+        "collective.transfer.replicas.rebalancing.versions_off_target", wraps=holdings.versions_off_target
     ) as read:
         for minute in range(62):
             assert not await again.tick(minute * 60.0)
@@ -262,7 +262,7 @@ async def test_a_host_stands_in_while_a_lost_file_does_not_fit_at_its_owner(worl
     holdings.lose(world.alice.writer, [(world.store, lost)])
     for room_bytes, placed in ((5000, [ALICE, BOB]), (4999, [ALICE, BOB, CAROL]), (5000, [ALICE, BOB, CAROL])):
         room = Mock(return_value=room_bytes)
-        again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB, CAROL], lambda: EVERYBODY, own_room_bytes=room)
+        again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB, CAROL], lambda: EVERYBODY, own_room_bytes=room)
         await again.tick(0.0)
         assert world.alice.reader.placed_members(world.store, lost) == placed
     holdings.hold(world.alice.writer, world.store, [lost])
@@ -271,7 +271,7 @@ async def test_a_host_stands_in_while_a_lost_file_does_not_fit_at_its_owner(worl
 
 
 async def test_nobody_is_left_to_take_what_lies_at_homes_that_are_gone(world: World) -> None:
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB], frozenset, gone=lambda: frozenset({BOB, CAROL}))
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB], frozenset, gone=lambda: frozenset({BOB, CAROL}))
     assert not await again.tick(0.0)
     assert world.placed() == {(ALICE, BOB, CAROL)}
 
@@ -365,7 +365,7 @@ async def test_an_owner_with_a_new_disk_gives_up_no_copy(world: World) -> None:
     world.ask_for(1)
     world.disks[ALICE].chunks.clear()
     care = repair(world)
-    again = PlacementRetry(
+    again = Rebalancer(
         world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.losses.has_compared
     )
     await again.tick(0.0)
@@ -533,7 +533,7 @@ async def test_files_leave_a_full_home_and_are_fetched_back_when_another_is_lost
     await world.days_pass(world.alice, 1)
     assert set(disk.chunks) == world.chunks - set(world.chunks_of(gone))
     assert overflow.elsewhere(world.alice.writer) == {world.store: (1, 5000)}
-    again = PlacementRetry(
+    again = Rebalancer(
         world.alice, lambda *wanted: [ALICE, BOB], lambda: frozenset({CAROL}), gone=lambda: frozenset({BOB})
     )
     assert await again.tick(0.0)
@@ -563,7 +563,7 @@ async def test_a_file_that_left_stays_away_when_another_home_loses_its_copy(worl
     holdings.lose(world.alice.writer, [(world.store, gone)])
     holdings.lose(world.bob.writer, [(world.store, gone)])
     world.federation.sync()
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB], lambda: EVERYBODY)
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB], lambda: EVERYBODY)
     await again.tick(0.0)
     assert world.alice.reader.placed_members(world.store, gone) == [BOB, CAROL]
     assert copies_to_send(world.alice) == [(world.store, gone, BOB)]
@@ -584,7 +584,7 @@ async def test_what_left_goes_to_a_home_with_room_before_it_comes_back(world: Wo
         world.alice.writer.append_store(
             world.store, feed_pb2.StorePublic(placements=[feed_pb2.Placement(version_id=gone, members=[BOB, CAROL])])
         )
-        again = PlacementRetry(
+        again = Rebalancer(
             world.alice,
             lambda store, *_, others=others: [ALICE, *others][: store.replicas],
             lambda: EVERYBODY - {BOB},
@@ -626,19 +626,19 @@ async def test_a_file_that_came_back_leaves_the_home_that_is_away_each_weekend(w
     back, *_ = world.versions
     overflow.leave(world.alice.writer, (world.store, back), [BOB, CAROL, ALICE])
     world.federation.sync()
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, gone_lately=lambda: {BOB})
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, gone_lately=lambda: {BOB})
     assert await again.tick(0.0)
     assert set(world.alice.reader.placed_members(world.store, back)) == {ALICE, CAROL}
 
 
 async def test_files_come_back_in_portions(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A home's statement names each that it is to have and lacks, up to a limit."""
-    monkeypatch.setattr(placement, "FETCHED_AT_MOST", 2)
+    monkeypatch.setattr(rebalancing, "FETCHED_AT_MOST", 2)
     world.ask_for(2)
     for version in world.versions:
         overflow.leave(world.alice.writer, (world.store, version), [BOB, CAROL])
     holdings.lose(world.alice.writer, [(world.store, version) for version in world.versions])
-    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB], lambda: EVERYBODY, gone=lambda: frozenset({BOB}))
+    again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB], lambda: EVERYBODY, gone=lambda: frozenset({BOB}))
     assert await again.tick(0.0)
     first = holdings.versions_lost(world.alice.writer)
     assert len(first) == 2
@@ -718,7 +718,7 @@ async def test_an_owner_whose_node_is_away_gives_up_no_copy(world: World) -> Non
     (node,) = world.disks[ALICE].all()
     status, node.status = node.status, None
     world.ask_for(1)
-    again = PlacementRetry(
+    again = Rebalancer(
         world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.losses.has_compared
     )
     await again.tick(0.0)
@@ -972,7 +972,7 @@ async def test_a_file_comes_back_when_the_only_home_that_it_left_for_is_removed(
     overflow.leave(world.alice.writer, version, [BOB])
     await world.days_pass(world.alice, 1)
     world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
-    await PlacementRetry(world.alice, lambda *wanted: [ALICE]).tick(0.0)
+    await Rebalancer(world.alice, lambda *wanted: [ALICE]).tick(0.0)
     assert holdings.versions_lost(world.alice.writer) == [version]
 
 

@@ -28,7 +28,7 @@ from collective.identity.renewal import can_renew
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
-from collective.transfer.replicas.placement import PlacementRetry
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.wire import feed_pb2, lane_pb2
 
 STATEMENT_SECONDS = 1.0  # between two statements of a host: each is an entry here and a commit everywhere …
@@ -46,7 +46,7 @@ FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member reco
 class Maintenance:
     """The periodic upkeep of one home. Times are monotonic seconds."""
 
-    def __init__(self, context: HomeContext, relay_policy: NodePolicy, placement: PlacementRetry) -> None:
+    def __init__(self, context: HomeContext, relay_policy: NodePolicy, placement: Rebalancer) -> None:
         self._context = context
         self._catalog = context.catalog
         self._nodes = context.nodes

@@ -52,7 +52,7 @@ from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
 from collective.transfer.peers.handshake import Handshakes
 from collective.transfer.peers.path_checks import PathReportService, ReachService
-from collective.transfer.replicas.placement import PlacementRetry
+from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 
@@ -205,7 +205,7 @@ class CoordinatorServices:
         configuration says, or which lack much of what they state."""
         context, storage = self.context, self.storage
         after_seconds = context.config.coordinator.rereplicate_after
-        placement = PlacementRetry(
+        placement = Rebalancer(
             context.catalog,
             context.choose_members,
             storage.deletion.in_step,

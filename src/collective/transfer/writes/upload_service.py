@@ -127,7 +127,7 @@ class UploadService:
 
     def _expected(self, request: control_pb2.AwaitLevelRequest, full: Set[str]) -> Set[str]:
         """The other members that are to hold the version or entry. It is about to be placed on a host with room instead
-        of one that is `full`, or in an own DataStore away (`PlacementRetry`). One that is placed on another owner
+        of one that is `full`, or in an own DataStore away (`Rebalancer`). One that is placed on another owner
         reaches the others only through that owner's nodes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         store, members = reader.store(request.store_id), reader.active_members()
