@@ -20,21 +20,23 @@ LIAR = """
 import asyncio
 from collective.transfer.api.federation import FederationService
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.loss_detection import stored_pages
+from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas.receiver import ReplicaReceiver
 
 repairs, turn = [], asyncio.Lock()
 
 async def tick(self, now):
-    repairs[:] = [self]  # and its disk is never compared with what it states
+    repairs[:] = [self]
+
+LossDetector.tick = lambda self, now: asyncio.sleep(0)  # its disk is never compared with what it states
 
 async def complete(self, sender, request):
     async with turn:  # no question is answered before they are gone
         reply = await completed(self, sender, request)
         node = await self.nodes.for_writing(request.version_id, 0)
         for version_id in (request.version_id, *(other.version_id for other in request.others)):
-            pages = repairs[0]._pages((request.store_id, version_id))
+            pages = stored_pages(self.catalog.reader, (request.store_id, version_id))
             await self.nodes.client.delete_chunks(node, [id_ for id_, _ in chunks_of_pages(pages)])
     return reply
 

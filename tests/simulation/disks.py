@@ -123,6 +123,7 @@ class Care:
         await self._mender.tick(now)
         for _ in range(3):
             self.chunk_repair._pause.until = 0.0
+            await self.chunk_repair.losses.tick(now)
             await self.chunk_repair.tick(now)
 
     async def take_copies(self) -> None:

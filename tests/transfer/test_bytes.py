@@ -254,6 +254,28 @@ async def test_a_repair_stays_with_the_fastest_holder(
     assert asked == [*expected]
 
 
+@pytest.mark.parametrize("trouble", ["absent", "failed"])
+async def test_a_repair_returns_to_a_holder_within_a_file(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each chunk takes a minute."""
+    asked, present = [], {"slow"} if trouble == "absent" else {"fast", "slow"}
+
+    async def read(source, *place):
+        asked.append(source.holder.domain)
+        present.add("fast")
+        if asked == ["fast"]:
+            raise Unreachable("no answer in time")
+        return 1e6 if asked[-1] == "fast" else 1e5
+
+    monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
+    reader = SimpleNamespace(holders=lambda *version: ["fast", "slow"], partial_holders=lambda *version: [])
+    catalog = SimpleNamespace(reader=reader, own_domain="own", clock=SimpleNamespace(monotonic=lambda: 60 * len(asked)))
+    elsewhere, chunk = Elsewhere(catalog, None, None, None, present), (b"c" * 32, CHUNK)
+    async for _ in elsewhere.bring((STORE_ID, b""), [encode_page([ChunkReference(*chunk)])], [chunk] * 4, AsyncMock()):
+        pass
+    assert "slow" in asked
+    assert asked[-2:] == ["fast", "fast"]
+
+
 async def test_a_node_checks_a_chunk_that_its_recipient_refuses(world: World) -> None:
     """Else it would send the same bytes until its next scrub, and count as a holder meanwhile."""
     _, id_, _ = await damaged_at_alice(world, os.urandom(30_000))

@@ -37,12 +37,11 @@ async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path
     is_away = True
 
     class Repair:
-        received_bytes = 0
-
-        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
+        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> int:
             tried.append(version[1])
             if is_away:
                 raise Unreachable("alice is away")
+            return 0
 
     async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes], absent: set[str]) -> bool:
         return True
@@ -84,10 +83,9 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
     status = lane_pb2.NodeStatusReply(free_bytes=9999, capacity_bytes=25_000)
 
     class Repair:
-        received_bytes = 0
-
-        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
+        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> int:
             fetched.append(version[1])
+            return 0
 
     class Nodes:
         def all(self) -> list[Any]:
@@ -140,7 +138,7 @@ async def test_many_pinned_files_that_cannot_be_had_are_throttled_and_logged_onc
     monkeypatch.setattr(kept_copies, "missing_versions", search)
     monkeypatch.setattr(kept_copies, "RETRIES_PER_SECOND", 1)
     alice.observer = log = Mock()
-    kept, start = KeptCopies(alice, Mock(fetch=fetch, received_bytes=0), AsyncMock()), federation.clock.monotonic()
+    kept, start = KeptCopies(alice, Mock(fetch=fetch), AsyncMock()), federation.clock.monotonic()
     for seconds, searches, fetches in [(0, 1, 100), (8, 1, 100), (71.5, 2, 170)]:
         await kept.tick(start + seconds)
         assert (search.call_count, fetch.call_count) == (searches, fetches)
@@ -160,7 +158,7 @@ async def test_a_late_answer_fails_other_files_only_if_their_holder_is_away(
     federation.sync()
     monkeypatch.setattr(kept_copies, "missing_pages", lambda *version: [page_name(b"page")])
     provider = Mock(fetch_pages=AsyncMock(side_effect=[Unreachable("it is late"), *[[b"page"]] * 4]))
-    repair = Mock(fetch=AsyncMock(), received_bytes=0, present={alice.own_domain} if is_present else set())
+    repair = Mock(fetch=AsyncMock(return_value=0), present={alice.own_domain} if is_present else set())
     kept = KeptCopies(bob, repair, PageRecovery(bob, provider).fetch)
     await kept.fetch(store, [(version, 5000) for version in versions])
     assert len(kept.reasons) == failures
@@ -180,7 +178,7 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     holdings.hold(bob.writer, store, [version, other := bytes(len(version))])
     holdings.lose(bob.writer, [(store, other)])
     monkeypatch.setattr(kept_copies, "missing_versions", search := Mock(wraps=kept_copies.missing_versions))
-    kept = KeptCopies(bob, Mock(fetch=AsyncMock(), received_bytes=0), AsyncMock())
+    kept = KeptCopies(bob, Mock(fetch=AsyncMock(return_value=0)), AsyncMock())
     await kept.tick(1.0)
     datastores.create_datastore(bob.writer, b"/other", feed_pb2.MEDIA, 1, {})
     await kept.tick(2.0)
@@ -204,7 +202,7 @@ async def test_a_smaller_pin_and_an_unpin_interrupt_a_file(tmp_path: Path, monke
     large, small = (bob.reader.tree.resolve(path, alice.own_domain) for path in (b"/large", b"/small"))
     changes, begun = iter([(pin, small), (unpin, small), (unpin, large)]), []
 
-    async def fetch_for_ever(version: tuple[bytes, bytes], needing: object) -> None:
+    async def fetch_for_ever(version: tuple[bytes, bytes], needing: object) -> int:
         begun.append(versions.index(version[1]))
         change, node = next(changes)
         change(bob.writer, node)
@@ -212,7 +210,7 @@ async def test_a_smaller_pin_and_an_unpin_interrupt_a_file(tmp_path: Path, monke
 
     monkeypatch.setattr(kept_copies, "PINS_SECONDS", 0.001)
     pin(bob.writer, large)
-    kept = KeptCopies(bob, Mock(fetch=fetch_for_ever, received_bytes=0), AsyncMock())
+    kept = KeptCopies(bob, Mock(fetch=fetch_for_ever), AsyncMock())
     for _ in range(4):
         await kept.tick(1.0)
     assert begun == [0, 1, 0]

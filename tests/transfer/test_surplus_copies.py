@@ -27,7 +27,7 @@ from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Unreachable
-from collective.core.layout import ChunkReference, ids_in_page
+from collective.core.layout import ChunkReference, encode_page, ids_in_page
 from collective.health.component_findings import lost_file_findings
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -298,7 +298,11 @@ async def test_a_full_disk_takes_no_copy_that_is_still_counted(world: World) -> 
 
 
 class Repair(ChunkRepair):
-    """Of a home that reaches no other."""
+    """Of a home that reaches no other. Each round looks for losses first."""
+
+    async def tick(self, now: float) -> None:
+        await self.losses.tick(now)
+        await super().tick(now)
 
     async def _pull(self, version: Any, lacking: Any, pages: Any) -> None:
         raise Unreachable("nobody answers")
@@ -887,6 +891,51 @@ async def test_lost_and_pinned_files_are_fetched_several_at_once(world: World, i
         await care.tick(0)
     assert max(running) > 1
     assert holdings.versions_lost(world.alice.writer) == []
+
+
+async def test_a_slow_holder_holds_up_no_repair_from_another(world: World) -> None:
+    """What both hold is fetched once."""
+    at_bob = put_versions(world.alice, world.store, 2, [ALICE, BOB])
+    at_carol = put_versions(world.alice, world.store, 3, [ALICE, CAROL])
+    at_both = put_versions(world.alice, world.store, 3, [ALICE, BOB, CAROL])
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, at_bob + at_both)
+    holdings.hold(world.carol.writer, world.store, at_carol + at_both)
+    world.federation.sync()
+    holdings.lose(world.alice.writer, [(world.store, version) for version in at_bob + at_carol + at_both])
+    care, fetched, carol_is_done = repair(world), [], asyncio.Event()
+
+    async def pull(version: tuple[bytes, bytes], *unused: object) -> None:
+        if version[1] in at_bob:
+            await carol_is_done.wait()
+        fetched.append(version[1])
+        if {*fetched} == {*at_carol, *at_both}:
+            carol_is_done.set()
+
+    care._pull = pull
+    await asyncio.wait_for(care.tick(0), 10)
+    assert sorted(fetched) == sorted(at_bob + at_carol + at_both)
+    assert holdings.versions_lost(world.alice.writer) == []
+
+
+@pytest.mark.parametrize(("carol_mbit", "from_carol"), [(20, 4), (2, 1)])
+async def test_two_files_use_two_holders_unless_one_is_much_slower(carol_mbit: int, from_carol: int) -> None:
+    catalog = Mock(reader=Mock(holders=lambda *_: [BOB, CAROL], partial_holders=lambda *_: []))
+    catalog.clock.monotonic.return_value = 0.0
+    elsewhere, chunk, asked = Elsewhere(catalog, Mock(), Mock(), Mock(), {BOB, CAROL}), (b"c" * 32, 2**20), []
+
+    async def read(source, *place):
+        asked.append(source.holder.domain)
+        await asyncio.sleep(0)
+        return (carol_mbit if source.holder.domain == CAROL else 20) * 125_000
+
+    async def fetch(version_id):
+        pages = [encode_page([ChunkReference(*chunk)])]
+        return [size async for size in elsewhere.bring((b"store", version_id), pages, [chunk] * 4, AsyncMock())]
+
+    with patch("collective.transfer.replicas.forwarding._Source.read", read):
+        await asyncio.gather(fetch(b"one"), fetch(b"other"))
+    assert asked.count(CAROL) == from_carol
 
 
 def test_holders_that_answer_are_asked_first() -> None:

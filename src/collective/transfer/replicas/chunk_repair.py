@@ -3,6 +3,9 @@
 node sets a chunk aside --status--> versions that list it are stated as exceptions ("not whole here")
     placed here: the home that sent them offers them again (*repair*), what is there is not sent twice
     written here: pulled from a member that holds them, chunk by chunk, encrypted, then stated as whole again
+
+A home's downlink is several times a friend's uplink, so each holder has a queue of its own, and several are served at
+once. A version is in the queues of all its holders, and the first to reach it fetches it.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Full, Misconfigured
+from collective.core.tasks import run_all
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.absent_nodes import members_with_only_silent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -29,6 +33,7 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
+HOLDERS_AT_ONCE = 4  # leaves a film that is watched meanwhile a fifth of the downlink
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
 COUNT_PAUSE_FACTOR = 50  # the lost versions are counted again after so many times as long as that took, at least
@@ -40,7 +45,8 @@ class _Pass:
     """One attempt at each lost version. The more of them fail, the later the next pass begins, unless a sample of the
     failures succeeds before: a home may wait for weeks with a whole library lost."""
 
-    waiting: deque[Version] = field(default_factory=deque)
+    waiting: set[Version] = field(default_factory=set)
+    queues: dict[str, deque[Version]] = field(default_factory=dict)  # by holder; "" for versions without one
     is_listed: bool = False  # no version follows those that wait
     failures: int = 0
     samples: list[Version] = field(default_factory=list)  # each holder's first failure; the 1st, 2nd, 4th … of all
@@ -57,7 +63,7 @@ class _Pass:
 
 @dataclass
 class ChunkRepair:
-    """Fetches the versions that `losses` has found missing. It deletes nothing."""
+    """Fetches the versions that the `LossDetector` has found missing. It deletes nothing."""
 
     catalog: Catalog
     nodes: NodeDirectory
@@ -67,7 +73,6 @@ class ChunkRepair:
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
-    received_bytes: int = 0  # by `fetch`
     _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
     _pass: _Pass = field(default_factory=lambda: _Pass(is_listed=True))
     _rest: Backoff = field(default_factory=Backoff)  # between two passes
@@ -79,14 +84,10 @@ class ChunkRepair:
         self.losses = LossDetector(self.catalog, self.nodes)
 
     async def tick(self, now: float) -> None:
-        """One round, `now` in monotonic seconds. Raises: Unreachable while a node that may have it does not answer."""
+        """Try the next portion of the lost versions, which may take days. After the last one, retry the samples until
+        the next pass is due. `now` in monotonic seconds."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
-        await self.losses.tick(now)
-        await self._repair_some(now)
-
-    async def _repair_some(self, now: float) -> None:
-        """Go on in the pass over the lost versions; after it, retry its samples until the next pass is due."""
         state, current = (self.catalog.reader.change_counter(), frozenset(self.away)), self._pass
         if state == self._none_lost_at:
             return
@@ -97,13 +98,29 @@ class ChunkRepair:
         if not current.waiting:
             away = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
             lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures, away)
-            current.waiting.extend(lost)
+            current.queues = await asyncio.to_thread(self._by_holder, lost) if lost else {}
+            current.waiting = set(lost)
             current.is_listed = len(lost) < holdings.LOST_PER_QUERY
             if not lost and not current.failures:
                 self._none_lost_at = state
                 self.reasons.clear()
-        await self._make_some_whole(current)
-        self._rest.begin(now, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
+        began, slots = self.catalog.clock.monotonic(), asyncio.Semaphore(HOLDERS_AT_ONCE)
+
+        async def serve(queue: deque[Version]) -> None:
+            while queue and not self.catalog.writer.own_feed_is_unverified():
+                async with slots:
+                    await self._make_some_whole(current, queue)
+
+        await run_all(map(serve, current.queues.values()))
+        ended = now + self.catalog.clock.monotonic() - began
+        self._rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
+
+    def _by_holder(self, versions: list[Version]) -> dict[str, deque[Version]]:
+        queues: dict[str, deque[Version]] = {}
+        for version in versions:
+            for holder in self.catalog.reader.holders(*version) or [""]:
+                queues.setdefault(holder, deque()).append(version)
+        return queues
 
     async def _is_pass_due(self, now: float) -> bool:
         """Whether the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
@@ -119,30 +136,34 @@ class ChunkRepair:
             ):
                 return True
             self._samples = self._samples or deque(self._pass.samples)
-        return await self._make_some_whole(_Pass(self._samples))
+        return await self._make_some_whole(_Pass(set(self._samples)), self._samples)
 
-    async def _make_some_whole(self, current: _Pass) -> bool:
+    async def _make_some_whole(self, current: _Pass, queue: deque[Version]) -> bool:
         """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
         with a hundred thousand photos would else write as many entries."""
         clock, whole = self.catalog.clock, dict[bytes, list[bytes]]()  # by DataStore
-        began, needing = clock.monotonic(), contextlib.AsyncExitStack()
+        began, needing, received_bytes = clock.monotonic(), contextlib.AsyncExitStack(), 0
 
         def due() -> Iterator[tuple[Version, int]]:
-            while current.waiting and clock.monotonic() - began < TOGETHER_SECONDS:
-                version = current.waiting.popleft()
+            while queue and clock.monotonic() - began < TOGETHER_SECONDS:
+                if (version := queue.popleft()) not in current.waiting:
+                    continue
+                current.waiting.remove(version)
                 if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
                     yield version, self.catalog.reader.layout(*version).size_bytes
 
         async def fetch(version: Version) -> None:
+            nonlocal received_bytes
             try:
-                await self.fetch(version, needing)
+                size_bytes = await self.fetch(version, needing)
+                received_bytes += size_bytes
                 whole.setdefault(version[0], []).append(version[1])
                 self.reasons.pop(version, None)
             except CollectiveError as error:
                 self._failed(current, version, error.message)
 
         async with needing:
-            await fetch_each(due(), fetch, lambda: self.received_bytes, clock)
+            await fetch_each(due(), fetch, lambda: received_bytes, clock)
             for store_id, version_ids in whole.items():
                 await self.catalog.change(holdings.hold, store_id, version_ids)
         return bool(whole)
@@ -154,17 +175,17 @@ class ChunkRepair:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
         self.reasons[version] = reason
 
-    async def fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> None:
+    async def fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> int:
         """Fetch the chunks of a version that own nodes lack; its pages are here. None of it is deleted while `needing`
-        is open, in which the caller states the copy. Raises: Unreachable, Full and others."""
+        is open, in which the caller states the copy. Returns the bytes fetched. Raises: Unreachable, Full, others."""
         pages = stored_pages(self.catalog.reader, version)
         ids = [id_ for id_, _ in chunks_of_pages(pages)]
         await needing.enter_async_context(self.guard.needing(ids))
         async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
             if lacking := await self.losses.lacking(version):
                 await self._pull(version, lacking, pages)
-                self.received_bytes += sum(size for _, size in lacking)
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
+        return sum(size for _, size in lacking)
 
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
         """Bring chunks from other homes to own nodes, filling one after the other. The simulation has its own way."""

@@ -7,9 +7,12 @@ what lies on an own node that cannot reach that home.
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from collective.catalog import Catalog
 from collective.catalog.holdings import is_missing_here
@@ -31,9 +34,10 @@ from collective.wire import control_pb2, lane_pb2
 FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
 READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
 MOST_GROWTH = 8  # from one read to the next: a short one may pass in a burst
-MEASURED_BYTES = MIB  # a smaller chunk says little of a line
+LARGE_BYTES = MIB  # from here on a chunk shows the rate of a line
 FAST_BYTES_PER_SECOND = 12_500_000  # no other holder is tried beside such a line
 SPEED_KEPT_SECONDS = 1800.0  # then a slow holder sends one chunk again
+AVOIDED_SECONDS = 120.0  # after a failure; else the holder may cost each chunk a timeout
 
 
 @dataclass
@@ -42,7 +46,7 @@ class _Source:
 
     holder: Holder
     segments: int = FIRST_SEGMENTS
-    is_last_resort: bool = False
+    avoided_until: float = 0.0  # in monotonic seconds
 
     async def read(self, id_: bytes, page_index: int, page: bytes, into: memoryview) -> float:
         """Fill `into` with a whole chunk; bytes per second of the fastest read. Raises: as `Holder.read`, Corrupt."""
@@ -67,7 +71,9 @@ class Elsewhere:
     connections: ConnectionPool
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
-    _speeds: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: bytes per second, valid until
+    # by member and size class: bytes per second, valid until
+    _speeds: dict[tuple[str, int], tuple[float, float]] = field(default_factory=dict)
+    _reading: Counter[str] = field(default_factory=Counter)  # by member: chunks on their way
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
         """Other members that hold a version; `partial_too`: and those that may have some of it."""
@@ -91,18 +97,17 @@ class Elsewhere:
         ]
         whole = self.holders(version) if len(sources) > 1 else ()
         for source in sources:
-            source.is_last_resort = source.holder.domain not in whole or source.holder.domain not in self.present
+            if source.holder.domain not in whole:
+                source.avoided_until = math.inf
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         largest_bytes = max((size for _, size in chunks), default=0)
         buffer = memoryview(bytearray(min(largest_bytes, MAX_ENCRYPTED_CHUNK_BYTES)))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
-            for source in sorted(sources, key=self._speed, reverse=True):
+            for source in sorted(sources, key=partial(self._speed, size), reverse=True):
                 holder, was_read = source.holder, False
                 try:
-                    speed = await source.read(id_, index, pages[index], buffer[:size])
-                    if size >= MEASURED_BYTES:
-                        self._speeds[holder.domain] = speed, self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
+                    await self._read(source, id_, index, pages[index], buffer[:size])
                     was_read = True
                     await store(id_, buffer[:size])
                     break
@@ -110,7 +115,8 @@ class Elsewhere:
                     if was_read and not isinstance(error, Corrupt):  # not the holder's fault
                         raise
                     sources.remove(source)
-                    sources.append(_Source(holder, is_last_resort=True))  # else it may cost each chunk a timeout
+                    until = max(source.avoided_until, self.catalog.clock.monotonic() + AVOIDED_SECONDS)
+                    sources.append(_Source(holder, avoided_until=until))
                     reasons.append(f"{holder.domain}: {error.message}")
                     if isinstance(error, Corrupt):
                         with suppress(CollectiveError):
@@ -119,12 +125,26 @@ class Elsewhere:
                 raise Unreachable(f"a lost chunk is nowhere to be had: {'; '.join(reasons) or 'no other copy'}")
             yield size
 
-    def _speed(self, source: _Source) -> float:
-        """Holders count as fast until they were measured, so each is tried once."""
-        if source.is_last_resort:
+    async def _read(self, source: _Source, id_: bytes, page_index: int, page: bytes, into: memoryview) -> None:
+        """Read a chunk, and measure the holder's line by it."""
+        domain = source.holder.domain
+        self._reading[domain] += 1
+        sharing = self._reading[domain]
+        try:
+            speed = await source.read(id_, page_index, page, into) * min(sharing, self._reading[domain])
+        finally:
+            self._reading[domain] -= 1
+        self._speeds[domain, _size_class(len(into))] = speed, self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
+
+    def _speed(self, size_bytes: int, source: _Source) -> float:
+        """What one more chunk would get of the holder's line; 0 for a last resort."""
+        domain, now = source.holder.domain, self.catalog.clock.monotonic()
+        if domain not in self.present or now < source.avoided_until:
             return 0.0
-        speed, until = self._speeds.get(source.holder.domain, (0.0, 0.0))
-        return min(speed, FAST_BYTES_PER_SECOND) if self.catalog.clock.monotonic() < until else FAST_BYTES_PER_SECOND
+        speed, until = self._speeds.get((domain, _size_class(size_bytes)), (1.0, 0.0))
+        if now >= until and not self._reading[domain]:  # it is measured with one chunk
+            return FAST_BYTES_PER_SECOND
+        return min(speed / (self._reading[domain] + 1), FAST_BYTES_PER_SECOND)
 
     def may_send(self, version: Version, member: str) -> bool:
         """Whether a version that does not count as held here can be had for a member from another home."""
@@ -204,3 +224,8 @@ class Elsewhere:
             return connection
 
         return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
+
+
+def _size_class(size_bytes: int) -> int:
+    """The speed of a small chunk depends on the round trip, so only sizes within a factor of four are compared."""
+    return (min(size_bytes, LARGE_BYTES).bit_length() + 1) // 2

@@ -96,21 +96,24 @@ class KeptCopies:
     async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
         """Bring versions (id, size) here and state them in one entry, or keep the reason why that does not work now."""
         whole, needing, absent = [], AsyncExitStack(), set[str]()
+        received_bytes = 0
 
         async def fetch(version_id: bytes) -> None:
+            nonlocal received_bytes
             try:
                 for names in by_count(missing_pages(self.catalog.reader, store_id, version_id), PAGES_PER_CALL):
                     if not await self.fetch_pages(store_id, version_id, names, absent):
                         absent.difference_update(self.repair.present)  # one late answer fails no other file
                         raise Unreachable("no home that has the file sent the list of its chunks")
-                await self.repair.fetch((store_id, version_id), needing)
+                size_bytes = await self.repair.fetch((store_id, version_id), needing)
+                received_bytes += size_bytes
                 whole.append(version_id)
                 self.reasons.pop(version_id, None)
             except CollectiveError as error:
                 self._failed(version_id, error)
 
         async with needing:
-            await fetch_each(versions, fetch, lambda: self.repair.received_bytes, self.catalog.clock)
+            await fetch_each(versions, fetch, lambda: received_bytes, self.catalog.clock)
             try:
                 if whole:
                     await self.catalog.change(holdings.hold, store_id, whole)

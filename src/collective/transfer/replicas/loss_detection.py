@@ -64,6 +64,8 @@ class LossDetector:
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. Raises: Unreachable."""
+        if self.catalog.writer.own_feed_is_unverified():
+            return  # nothing can be stated now
         missing = [node.missing for node in self.nodes.all()]
         losses = missing, any(missing) and self.catalog.reader.change_counter()
         if self._losses_pause.is_over(now, losses) or self._reported:
