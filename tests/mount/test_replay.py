@@ -26,13 +26,12 @@ from replay_world import (
 )
 
 from collective.catalog.commit.batch import commit_operations
-from collective.core.errors import Conflict, Full, Refused, Unreachable
+from collective.core.errors import Conflict, Full, MissingChunks, Refused, Unreachable
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, EncryptedContent, PlainContent
 from collective.mount.journal.records import FlushRecord
 from collective.mount.writeback import file_flushes, pipeline
 from collective.mount.writeback.unsent import describe
-from collective.transfer.writes.validation import short_ids
 from collective.wire import feed_pb2, submit_pb2
 
 # ---------------------------------------------------------------- order and merging
@@ -444,7 +443,7 @@ def lose_uploads(mount: Mount, count: int = 1) -> list[bytes]:
             lost.append(version)
             mount.committer.upload_failure = Unreachable("the node is away")
         if version in lost and not staged.content_discarded:
-            raise Conflict(f"1 chunk is not on this home's nodes any more (changes {short_ids([staged])})")
+            raise MissingChunks("1 chunk is missing", operation_ids=[staged.operation.id.random])
         return False
 
     mount.committer.never = never

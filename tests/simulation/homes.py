@@ -272,10 +272,11 @@ class Life:
             journals=dict,
         )
         outbox_sender = OutboxSender(catalog, coordinators, life)
+        holding = self.home.disk.holding
         return Writing(
             leases=leases,
             outbox_sender=outbox_sender,
-            submit=CommitService(catalog, leases, outbox_sender, writer_and_owner, self.home.disk.holding, self.guard),
+            submit=CommitService(catalog, leases, outbox_sender, writer_and_owner, holding, holding, self.guard),
             numbers=NumberStock(catalog, coordinators, address, life),
             uploads=None,  # type: ignore[arg-type]  # there are no chunks here
         )

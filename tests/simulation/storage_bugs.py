@@ -48,7 +48,9 @@ def _commits_do_not_look(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(unneeded_chunks, "UNLISTED_SECONDS", 0)
 
     @asynccontextmanager
-    async def with_chunks(self: Any, store_id: bytes, operations: Any) -> AsyncIterator[list[bytes]]:
+    async def with_chunks(
+        self: Any, store_id: bytes, operations: Any, can_upload_again: bool
+    ) -> AsyncIterator[list[bytes]]:
         yield []
 
     patch.setattr(CommitService, "_with_chunks", with_chunks)

@@ -88,7 +88,9 @@ class WritingMember:
             clock, self.events, out_before=False, mark=lambda out: None, space=lambda: StorageSpace(0, 0), journals=dict
         )
         self.outbox_sender = OutboxSender(self.catalog, self, self._reachable)
-        self.submit = CommitService(self.catalog, self.leases, self.outbox_sender, writer_and_owner, self._present)
+        self.submit = CommitService(
+            self.catalog, self.leases, self.outbox_sender, writer_and_owner, self._present, self._present
+        )
         self.numbers = NumberStock(self.catalog, self, FederatedAddress("coord", self.domain), self._reachable)
 
     async def write(self, change: Callable[[], Any]) -> Any:

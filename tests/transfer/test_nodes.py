@@ -21,7 +21,7 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.requests import DataReply
 from collective.net.paths.table import Paths
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.nodes.absent_nodes import holding_lately
+from collective.transfer.nodes.absent_nodes import holding_for_certain, holding_lately
 from collective.transfer.nodes.directory import NodeDirectory, reachable_addresses
 from collective.transfer.nodes.free_space import JournalDisk, StorageSpace, space_of
 from collective.transfer.nodes.record import EmbeddedNode
@@ -230,6 +230,9 @@ async def test_a_coordinator_that_has_just_started_does_not_call_chunks_gone(
     two_nodes["node-02"].chunks[b"c"] = 1
     known = {"node-01": two_nodes["node-01"]}
     starting = directory_of(known)
+    assert await holding_for_certain(catalog.reader, starting, b"store", [(b"a", 1)])
+    with pytest.raises(Unreachable, match="has not registered"):
+        await holding_for_certain(catalog.reader, starting, b"store", [(b"c", 1)])
     known |= two_nodes
     late = control_pb2.RegisterNodeRequest(
         federated_address="node-02@alice.media.collective", endpoints=[endpoint("127.0.0.1:8003")]

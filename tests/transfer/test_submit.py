@@ -6,7 +6,7 @@ import asyncio
 import errno
 from contextlib import AbstractAsyncContextManager
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import a_layout
@@ -16,8 +16,10 @@ from collective.catalog import DataStore, Inline, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.chunks import compute_layout_hash, page_name
-from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused
+from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
 from collective.core.layout import ChunkReference, encode_page
+from collective.net.calls import SUBMIT_TO_OWN
+from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.feeds.gossip_view import read_heads, read_moved
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes import commit_service
@@ -131,10 +133,9 @@ async def test_a_content_is_committed_only_while_its_chunks_are_there(members: W
     datastores.grant(owning.catalog.writer, b"/shared", [feed_pb2.READ, feed_pb2.WRITE], "alice@media.collective")
     members.flow()
     staged = await _of_one_chunk(alice, store, b"film")
-    short_id = staged.operation.id.random[:4].hex()
     alice.gone.add(CHUNK)
     for compare_and_set in (True, False):
-        with pytest.raises(Conflict, match=f"1 chunk is not on this home's nodes.*{short_id}"):
+        with pytest.raises(Conflict, match="1 chunk is not on this home's nodes"):
             await alice.submit.submit(store.feed_id, [staged], compare_and_set=compare_and_set)
     assert alice.names(b"/shared") == []
     alice.gone.clear()
@@ -155,6 +156,29 @@ async def test_a_node_that_is_away_stops_no_repeated_or_discarded_content(member
     taken = words(await alice.submit.submit(store.feed_id, [repeated], compare_and_set=False))
     alice.gone.add(CHUNK)
     assert words(await alice.submit.submit(store.feed_id, [repeated, discarded], compare_and_set=False)) == taken * 2
+
+
+@pytest.mark.parametrize("owner", ["alice", "bob"])
+async def test_a_node_that_is_away_stops_only_mounts_that_can_upload_again(
+    members: World, owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, owning = members.members["alice"], members.members[owner]
+    store = datastores.create_datastore(owning.catalog.writer, b"/shared", 0, 0, {})
+    datastores.grant(owning.catalog.writer, b"/shared", [feed_pb2.READ, feed_pb2.WRITE], "alice@media.collective")
+    members.flow()
+    monkeypatch.setattr(type(SUBMIT_TO_OWN), "answered_by", lambda method, handler: handler)
+    monkeypatch.setattr(alice.leases, "session_of", lambda caller: None)
+    hand_in: Any = mount_handlers(alice.submit, Mock(), Mock(), Mock())[SUBMIT_TO_OWN.number]
+    changes = [await alice.make(store.feed_id, b"note"), await _of_one_chunk(alice, store, b"film")]
+    old = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=changes)
+    new = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=changes, can_upload_again=True)
+    alice.gone.add(CHUNK)
+    with pytest.raises(Conflict):
+        await hand_in(None, old)
+    alice.submit.present_for_certain = AsyncMock(side_effect=Unreachable("the node is away"))
+    assert await hand_in(None, new) == submit_pb2.SubmitReply(upload_again=[changes[1].operation.id.random])
+    assert alice.names(b"/shared") == []
+    assert words(await hand_in(None, old)) == ["APPLIED"] * 2
 
 
 async def test_pages_are_the_ones_the_layout_names(alice: WritingMember, media: DataStore) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import errno
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
@@ -75,6 +76,14 @@ class NotFound(CollectiveError):
 
 class Conflict(CollectiveError):
     """Something else is there already, or changed meanwhile."""
+
+
+class MissingChunks(Conflict):
+    """Nothing was committed: the contents of the operations with these ids (random parts) must be uploaded again."""
+
+    def __init__(self, message: str, hint: str = "", operation_ids: Iterable[bytes] = ()) -> None:
+        super().__init__(message, hint)
+        self.operation_ids = frozenset(operation_ids)
 
 
 class Corrupt(CollectiveError):

@@ -107,6 +107,8 @@ class Committer(Protocol):
         Returns when this home's own database shows them (applied or queued), so a reader of the home sees them.
         `compare_and_set`: what no longer holds is not done (MISSED with an errno); an owner who is away is Unreachable,
         and nothing is queued. In another member's DataStore these return earlier: the mount shows them until then.
+
+        Raises: MissingChunks.
         """
         ...
 

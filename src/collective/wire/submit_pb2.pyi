@@ -116,6 +116,7 @@ class SubmitRequest(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     EXACT_FIELD_NUMBER: _builtins.int
     SHOWN_FIELD_NUMBER: _builtins.int
+    CAN_UPLOAD_AGAIN_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     exact: _builtins.bool
     """The caller waits and wants the truth: what no longer holds is not done at all (outcome MISSED), instead of being
@@ -123,6 +124,8 @@ class SubmitRequest(_message.Message):
     """
     shown: _builtins.bool
     """Exact, and the caller shows these changes itself until its home's database does: it is answered before that."""
+    can_upload_again: _builtins.bool
+    """The mount reads `upload_again`, and holds back what depends on those contents. For its own coordinator alone."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___StagedOperation]:
         """in order; up to 1,024"""
@@ -134,10 +137,11 @@ class SubmitRequest(_message.Message):
         operations: _abc.Iterable[Global___StagedOperation] | None = ...,
         exact: _builtins.bool = ...,
         shown: _builtins.bool = ...,
+        can_upload_again: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "operations", b"operations", "shown", b"shown", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_upload_again", b"can_upload_again", "exact", b"exact", "operations", b"operations", "shown", b"shown", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -180,6 +184,7 @@ class SubmitReply(_message.Message):
 
     OUTCOMES_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    UPLOAD_AGAIN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationOutcome]:
         """one per operation, in order"""
@@ -188,15 +193,22 @@ class SubmitReply(_message.Message):
     def position(self) -> _feed_pb2.Position:
         """of the last entry that carries one of them; empty when all are staged or refused"""
 
+    @_builtins.property
+    def upload_again(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """In place of outcomes: nothing was done, because no node that answers has the chunks of these operations. The random
+        parts of their ids.
+        """
+
     def __init__(
         self,
         *,
         outcomes: _abc.Iterable[Global___OperationOutcome] | None = ...,
         position: _feed_pb2.Position | None = ...,
+        upload_again: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes", "position", b"position", "upload_again", b"upload_again"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,7 +32,7 @@ from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.transfer.feeds.sync import EntryTaker
-from collective.transfer.nodes.absent_nodes import holding_lately
+from collective.transfer.nodes.absent_nodes import holding_for_certain, holding_lately
 from collective.transfer.nodes.free_space import JournalDisk, StorageSpace, space_of
 from collective.transfer.peers.discovery import Discovery
 from collective.transfer.writes.commit_service import CommitService
@@ -198,6 +198,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> Writing:
             outbox_sender,
             context.choose_members,
             partial(holding_lately, catalog.reader, context.nodes),
+            partial(holding_for_certain, catalog.reader, context.nodes),
             context.guard,
         ),
         numbers=NumberStock(catalog, coordinators, context.own.address, life),

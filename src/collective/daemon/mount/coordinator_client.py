@@ -29,7 +29,7 @@ from google.protobuf.message import Message
 from collective.catalog import DataStore
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, Refused, Unreachable
+from collective.core.errors import CollectiveError, Full, MissingChunks, Refused, Unreachable
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about, up_to
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.observe import Observer
@@ -131,9 +131,15 @@ class CoordinatorClient:
         outcomes: list[submit_pb2.OperationOutcome] = []
         for portion in _portions(operations):
             request = submit_pb2.SubmitRequest(
-                store_id=store_id, operations=portion, exact=compare_and_set, shown=compare_and_set
+                store_id=store_id,
+                operations=portion,
+                exact=compare_and_set,
+                shown=compare_and_set,
+                can_upload_again=True,
             )
             reply = await self._ask(SUBMIT_TO_OWN, request, SUBMIT_TIMEOUT_SECONDS)
+            if reply.upload_again:
+                raise MissingChunks("uploaded chunks are on no node that answers", operation_ids=reply.upload_again)
             if len(reply.outcomes) != len(portion):
                 raise Unreachable(f"the coordinator answered {len(reply.outcomes)} of {len(portion)} operations")
             outcomes += reply.outcomes

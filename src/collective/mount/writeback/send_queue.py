@@ -31,14 +31,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, MissingChunks, Refused, Unreachable
 from collective.core.halving import in_halves
 from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
-from collective.transfer.writes.validation import short_ids
 from collective.wire import feed_pb2, submit_pb2
 
 BATCH_OPERATIONS = 512  # what the coordinator commits in one transaction
@@ -379,9 +378,10 @@ class StoreQueue:
 
 def _lost_contents(items: list[Queued], error: Conflict) -> list[Queued]:
     """The contents that a refusal names. Coordinators of earlier releases name none: the batch is halved then."""
+    named = error.operation_ids if isinstance(error, MissingChunks) else ()
     return [
         item
         for item in items
         if item.change is not None and item.change.HasField("layout") and not item.change.content_discarded
-        if len(items) == 1 or short_ids([item.change]) in error.message
+        if len(items) == 1 or item.change.operation.id.random in named
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from collective.core.errors import MissingChunks
 from collective.net.calls import AWAIT_LEVEL, BEGIN_UPLOAD, EVENTS, LEASE_OWN_NUMBERS, SUBMIT_TO_OWN
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.writes.commit_service import CommitService
@@ -29,10 +30,19 @@ def mount_handlers(
         return lane_pb2.EventsReply(counter=await submit.catalog.notifier.wait_past(request.after, EVENT_WAIT_SECONDS))
 
     async def hand_in(caller: DataCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
-        session = submit.leases.session_of(caller)
-        return await submit.submit(
-            request.store_id, request.operations, compare_and_set=request.exact, session=session, shown=request.shown
-        )
+        try:
+            return await submit.submit(
+                request.store_id,
+                request.operations,
+                compare_and_set=request.exact,
+                session=submit.leases.session_of(caller),
+                shown=request.shown,
+                can_upload_again=request.can_upload_again,
+            )
+        except MissingChunks as error:
+            if request.can_upload_again and error.operation_ids:
+                return submit_pb2.SubmitReply(upload_again=sorted(error.operation_ids))
+            raise
 
     async def lease_numbers(
         caller: DataCaller, request: submit_pb2.LeaseNumbersRequest

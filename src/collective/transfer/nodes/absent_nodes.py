@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from collective.catalog.queries.reader import Reader
+from collective.core.errors import Unreachable
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import NodeRecord
 
@@ -41,6 +42,16 @@ def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
 def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:
     """The addresses of nodes on the member record that have not registered, or do not answer."""
     return sorted(nodes_on_record(reader) - {str(node.address) for node in nodes if node.status is not None})
+
+
+async def holding_for_certain(
+    reader: Reader, nodes: NodeDirectory, store_id: bytes, chunks: Sequence[tuple[bytes, int]]
+) -> dict[bytes, NodeRecord]:
+    """As `NodeDirectory.holding`. Raises: Unreachable also when a node that has not registered may have the rest."""
+    found = await nodes.holding(store_id, chunks)
+    if dict(chunks).keys() - found.keys() and (unknown := unregistered_nodes(reader, nodes)):
+        raise Unreachable(f"{min(unknown)} has not registered since the coordinator started")
+    return found
 
 
 async def holding_lately(

@@ -26,7 +26,15 @@ from collective.catalog.commit import outbox
 from collective.catalog.commit.batch import commit_operations, committed_at, within_rights
 from collective.catalog.recovery.late_answers import defer_call, deferrals_left
 from collective.catalog.retention.unneeded_chunks import deleted_among
-from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused
+from collective.core.errors import (
+    CollectiveError,
+    Conflict,
+    Misconfigured,
+    MissingChunks,
+    NotFound,
+    Refused,
+    Unreachable,
+)
 from collective.core.halving import in_halves
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import format_count
@@ -54,11 +62,10 @@ from collective.wire import feed_pb2, submit_pb2
 Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
-CHANGES_NAMED = 64  # in one error, whose length is limited
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
-"""(store id, chunks as (id, encrypted size)) -> the ids that own nodes have, of the nodes that answer."""
+"""(store id, chunks as (id, encrypted size)) -> the ids that own nodes have."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +87,8 @@ class CommitService:
     leases: LeaseService
     outbox_sender: OutboxSender
     choose_members: ChooseMembers
-    present: Present
+    present: Present  # on the nodes that answer
+    present_for_certain: Present  # raises Unreachable when a node that is away may have more
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     _waiting: dict[bytes, deque[_Batch]] = field(default_factory=dict)
     _tasks: Tasks = field(default_factory=Tasks)
@@ -104,9 +112,11 @@ class CommitService:
         compare_and_set: bool,
         session: int | None = None,
         shown: bool = False,
+        can_upload_again: bool = True,
     ) -> submit_pb2.SubmitReply:
         """Commit or queue changes of this home's own mounts and commands. `session`: the mount's, whose leases stay.
-        `shown`: the caller shows compare-and-set changes until the database does.
+        `shown`: the caller shows compare-and-set changes until the database does. Without `can_upload_again`, a node
+        that is away is trusted to have its chunks: the caller would send a file's rename without the refused content.
 
         Raises: NotFound (no such DataStore), Refused (too many), Unreachable (compare-and-set: owner or a lease's
         holder away), Conflict (chunks of a content are gone).
@@ -114,10 +124,11 @@ class CommitService:
         store = self.catalog.reader.store(store_id)
         here = self.commits(store)
         if not here and not compare_and_set:
-            return await (await self.enqueue(store, operations, session=session)).reply()
+            queued = await self.enqueue(store, operations, session=session, can_upload_again=can_upload_again)
+            return await queued.reply()
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
-            self._with_chunks(store_id, sound) as chunk_ids,
+            self._with_chunks(store_id, sound, can_upload_again) as chunk_ids,
             self._changing(session, store_id, sound, compare_and_set=compare_and_set),
         ):
             if here and compare_and_set:
@@ -135,26 +146,33 @@ class CommitService:
         return with_refusals(reply, malformed)
 
     @asynccontextmanager
-    async def _with_chunks(self, store_id: bytes, operations: Sequence[Change]) -> AsyncIterator[list[bytes]]:
+    async def _with_chunks(
+        self, store_id: bytes, operations: Sequence[Change], can_upload_again: bool
+    ) -> AsyncIterator[list[bytes]]:
         """Check that this home has all chunks of the contents, as the entry will state, and prevent their deletion.
         Raises: Conflict."""
         chunks = chunks_of_pages(page for change in operations for page in change.pages)
         chunk_ids = [id_ for id_, _ in chunks]
         async with self.guard.needing(chunk_ids):
-            there = await self.present(store_id, chunks) if chunks else ()
-            if missing := {id_ for id_ in chunk_ids if id_ not in there}:
+            present = self.present if can_upload_again else self.present_for_certain
+            try:
+                there = await present(store_id, chunks) if chunks else ()
+                missing = {id_ for id_ in chunk_ids if id_ not in there}
+            except Unreachable:
+                missing = set(deleted_among(self.catalog.writer, chunk_ids))
+            if missing:
                 self._refuse_missing(store_id, operations, missing)
             yield chunk_ids
 
     def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
         """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
-        Conflict when the writer can send one of these chunks again, or this home has deleted one."""
+        MissingChunks when the writer can send one of these chunks again, or this home has deleted one."""
         new = (one for one in operations if one.pages and not (one.content_discarded or self._has_taken(store_id, one)))
-        lost = [one for one in new if not missing.isdisjoint(dict(chunks_of_pages(one.pages)))]
+        lost = [one.operation.id.random for one in new if not missing.isdisjoint(dict(chunks_of_pages(one.pages)))]
         if lost or deleted_among(self.catalog.writer, missing):
             chunks_are = format_count(len(missing), "chunk is", "chunks are")
-            named = f" (changes {short_ids(lost[:CHANGES_NAMED])})" if lost else ""  # mounts look for these ids
-            raise Conflict(f"{chunks_are} not on this home's nodes any more, or on one that is away{named}", SEND_AGAIN)
+            message = f"{chunks_are} not on this home's nodes any more, or on one that is away"
+            raise MissingChunks(message, SEND_AGAIN, lost)
 
     def _has_taken(self, store_id: bytes, change: Change) -> bool:
         """Whether a content is committed or queued already. A second upload of it would be a conflict with itself."""
@@ -175,7 +193,12 @@ class CommitService:
             await self.catalog.change(outbox.keep_refused, store_id, refused, now=self.catalog.clock.wall())
 
     async def enqueue(
-        self, store: DataStore, operations: Sequence[Change], *, session: int | None = None
+        self,
+        store: DataStore,
+        operations: Sequence[Change],
+        *,
+        session: int | None = None,
+        can_upload_again: bool = True,
     ) -> QueuedChanges:
         """Keep changes that cannot be committed now: they are durable and visible here when this returns.
 
@@ -183,7 +206,7 @@ class CommitService:
         """
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
-            self._with_chunks(store.feed_id, sound),
+            self._with_chunks(store.feed_id, sound, can_upload_again),
             self._changing(session, store.feed_id, sound, compare_and_set=False),
         ):
             return await self.outbox_sender.enqueue(store, sound, malformed)

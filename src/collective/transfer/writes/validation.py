@@ -69,7 +69,7 @@ def _verify_layout(content: feed_pb2.Content, change: submit_pb2.StagedOperation
 
 
 def short_ids(operations: Iterable[submit_pb2.StagedOperation]) -> str:
-    """By which a change is found in the logs of all homes that it passes, and by a mount in a refusal."""
+    """By which a change is found in the logs of all homes that it passes."""
     return " ".join(change.operation.id.random[:4].hex() for change in operations)
 
 
