@@ -1,4 +1,4 @@
-"""Random programs against a model of their files, in virtual time, while calls to the home lag or fail and mounts die.
+"""Random programs against a model of their files, in virtual time, while calls lag or fail, and nodes and mounts die.
 
 The order in which others see the changes is not checked here.
 """
@@ -44,6 +44,12 @@ class File:
         return self.history[-1]
 
 
+async def all_settled(mount: Mount) -> None:
+    async with asyncio.timeout(SETTLE_SECONDS):
+        while mount.journal.unsettled_count or len(mount.dirty):
+            await asyncio.sleep(1)
+
+
 class Programs:
     """Make each change at one mount, with the calls of its file system, and in the model `files`."""
 
@@ -73,9 +79,8 @@ class Programs:
         """Close all files. The journal must then settle without being asked to."""
         for file in self.files.values():
             await self.close_all(file)
+        await all_settled(self.mount)
         async with asyncio.timeout(SETTLE_SECONDS):
-            while self.mount.journal.unsettled_count or len(self.mount.dirty):
-                await asyncio.sleep(1)
             await asyncio.gather(*self.waiting)
 
     def kill(self) -> None:
@@ -197,15 +202,19 @@ async def play(world: World, story: int) -> dict[bytes, File]:
     dice, files = Random(story), dict[bytes, File]()
     lag_seconds, failure_rate = dice.choice([0.003, 0.03, 0.2]), dice.choice([0, 0, 0.2])
     kills, journals = dice.choice([0, 0, 1, 3]), world.folder / f"story-{story}"
+    lost, loss_rate = set[bytes](), dice.choice([0, 0.3])
 
     async def lag_or_fail(place: str) -> None:
         await asyncio.sleep(dice.random() * lag_seconds)
+        if place == "submit" and dice.random() < loss_rate:
+            lost.update(world.contents)
         if dice.random() < failure_rate:
             raise Unreachable(f"no answer at {place}")
 
     for life in range(kills + 1):
         print(f"story {story}, mount {life}")
         committer = world.committer(lag_or_fail)
+        committer.lost = lost
         async with mounted(world, committer, journals / str(life)) as mount, asyncio.TaskGroup() as group:
             mount.now_ns += life * 10**9
             mount.clock.monotonic = asyncio.get_running_loop().time

@@ -523,6 +523,22 @@ async def test_a_file_that_was_saved_twice_by_rename_stays_readable_when_the_nod
     assert (world.listing(), mount.replay.trouble) == ({b"paper": b"1" * 10_000, b"other": b""}, "")
 
 
+async def test_nothing_overtakes_a_content_that_goes_to_another_node(world: World) -> None:
+    """A backup tool removes the old pack after it has closed the new one."""
+    async with mounted(world) as mount:
+        old = await mount.put(b"old pack", b"old")
+        await mount.replay.wait()
+        mount.committer.submit_failure = Unreachable("not yet")
+        await mount.put(b"pack", b"x" * 10_000)
+        mount.unlink(old, b"old pack")
+        await until(lambda: mount.replay._contents._journalled)
+        mount.committer.lost.update(world.contents)
+        mount.committer.submit_failure = None
+        await mount.replay.wait()
+        assert len(mount.committer.uploads) == 2
+        assert changes(mount.committer)[-2:] == ["set_content", "unlink"]
+
+
 async def test_a_removed_file_does_not_wait_for_its_dead_node(world: World) -> None:
     async with mounted(world) as mount:
         mount.committer.submit_failure = Unreachable("not yet")

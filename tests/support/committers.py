@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from collective.catalog import Catalog, DataStore, VersionReference
 from collective.catalog.commit import inode_numbers
-from collective.catalog.commit.batch import commit_operations
-from collective.core.errors import CollectiveError, Refused
+from collective.catalog.commit.batch import commit_operations, committed_at
+from collective.core.errors import CollectiveError, MissingChunks, Refused
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, VersionLayout
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.mount.library_interface import Space
@@ -40,6 +40,7 @@ class MemoryCommitter:
         self.upload_failure: CollectiveError | None = None
         self.submit_failure: CollectiveError | None = None
         self.never = lambda staged: False  # which operations no call may carry
+        self.lost: set[bytes] = set()  # the versions whose node has died
 
     async def submit(
         self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
@@ -49,6 +50,11 @@ class MemoryCommitter:
             raise self.submit_failure
         if any(map(self.never, operations)):
             raise Refused("not like this")
+        lost = [
+            one.operation.id for one in operations if one.layout.version_id in self.lost and not one.content_discarded
+        ]
+        if new := [id_.random for id_ in lost if committed_at(self.catalog.writer, id_) is None]:
+            raise MissingChunks("the node has died", operation_ids=new)
         copies = [submit_pb2.StagedOperation.FromString(operation.SerializeToString()) for operation in operations]
         outcomes, _ = commit_operations(
             self.catalog.writer,

@@ -403,14 +403,11 @@ class Contents:
 
     def upload_again(self, queue: StoreQueue, lost: list[Queued]) -> None:
         """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
-        for item in lost:
-            flush = self._journalled.get(item)
-            if flush is None or flush.file.unowned:
-                continue
-            del self._journalled[item]
-            queue.put_back(item)
-            self._journal.settle(item.seqs)
-            item.change, item.seqs = None, []
+        flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
+        for flush in flushes:
+            self._withdraw(flush)
+        queue.hold_again([flush.item for flush in flushes if not (flush.growing or flush.refusals)])
+        for flush in flushes:
             flush.refusals += 1
             if flush.refusals > 1:
                 reason = "the coordinator does not find the uploaded chunks"
@@ -418,10 +415,45 @@ class Contents:
             self._start(flush)
         self.join_saves(queue)
 
+    def _withdraw(self, flush: Flush) -> None:
+        """Take back a journalled operation that is not committed. The content keeps its place."""
+        item = flush.item
+        del self._journalled[item]
+        flush.queue.put_back(item)
+        self._journal.settle(item.seqs)
+        item.change, item.seqs, item.submissions = None, [], 0
+
+    # ------------------------------------------------------------ saves by rename
+
+    def replace(self, replaced: DirtyFile, source: DirtyFile | None) -> None:
+        """The newest change is a rename of `source` (None: it has no unsent content) over `replaced`."""
+        successor = self._under_way.get(source.ino) if source is not None else None
+        for flush in self.flushes_of(replaced.ino):
+            if successor is not None and flush.is_awaited:
+                successor = self._skip_to_following(successor)
+            flush.replaced_by, flush.rename_ticket = successor, flush.queue.schedule.last
+
+    def _skip_to_following(self, flush: Flush) -> Flush:
+        """Drop an unsent content for the file's next one, if possible; returns the one that is under way then. Two
+        contents of a file take two batches, and between them others would see the earlier save that it replaces."""
+        following, item, queue = flush.following, flush.item, flush.queue
+        if following is None or flush.is_in_create or item.submissions or queue.schedule.is_taken(item.ticket):
+            return flush
+        if queue.is_named_between(flush.file.ino & NUMBER_MASK, item, following.item):
+            return flush
+        if not flush.is_awaited:
+            self._withdraw(flush)
+        flush.cancel_upload()
+        flush.replaced_by, flush.following, flush.rename_ticket = following, None, 0
+        flush.drop()
+        del self._under_way[flush.file.ino]
+        self._begin(following)
+        return following
+
     def join_saves(self, queue: StoreQueue) -> None:
         """Of several queued saves by rename of one file, the first waits until the others can go with it. The content
         of a replaced file may be gone, and others must not find it under the name meanwhile."""
-        flushes = {ino & NUMBER_MASK: one for ino, one in self._under_way.items() if one.queue is queue}
+        inos = {ino & NUMBER_MASK: ino for ino, one in self._under_way.items() if one.queue is queue}
         first: dict[int, Queued] = {}  # by inode number: the first rename of it, or of a file that it replaced
         for item, rename in queue.renames():
             if rename.flags or rename.replaced_inode not in first:
@@ -429,7 +461,9 @@ class Contents:
                 continue
             earlier = first[rename.inode] = first[rename.replaced_inode]
             queue.put_back(earlier)
-            if (flush := flushes.get(rename.inode)) is not None and flush.is_awaited:
+            if (flush := self._under_way.get(inos.get(rename.inode, 0))) is not None:
+                flush = self._skip_to_following(flush).latest_before(item.ticket)
+            if flush is not None and flush.is_awaited:
                 flush.emptied.append(earlier)
                 flush.emptied_until = max(flush.emptied_until, item.ticket)
             else:

@@ -75,6 +75,14 @@ class Flush:
         is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
 
+    def latest_before(self, ticket: int) -> Flush:
+        """The file's content that earlier changes can wait for: the following one only if this one is sent, since it
+        may depend on those changes, through a temporary name that is used again."""
+        if self.following is None or self.following.item.ticket > ticket:
+            return self
+        is_sent = self.item.ticket not in self.queue.schedule or self.queue.schedule.is_taken(self.item.ticket)
+        return self.following if is_sent else self
+
     def cancel_upload(self) -> None:
         if self.task is not None:
             self.task.cancel()
@@ -120,7 +128,10 @@ class Flush:
         self.let_pass()
         self.emptied_until = max(self.emptied_until, self.rename_ticket)
         successor = self.replaced_by
-        while successor is not None and successor is not self and successor.dropped:
+        while successor is not None and successor is not self:
+            successor = successor.latest_before(self.emptied_until)
+            if successor is self or not successor.dropped:
+                break
             self.emptied_until = max(self.emptied_until, successor.emptied_until)
             successor = successor.replaced_by
         # two files may have replaced each other, by other names

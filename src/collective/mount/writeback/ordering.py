@@ -138,6 +138,11 @@ class Schedule:
         """Its ticket; there must be one."""
         return self._takeable[0]
 
+    @property
+    def first_holding(self) -> int:
+        """Its ticket; 0 when there is none."""
+        return next(iter(self._holding), 0)
+
     def add(self, keys: Keys, *, ready: bool = True, holds: bool = False) -> int:
         """The ticket of an operation that comes after all that were added before. `holds`: until it is ready, or is
         passed, nothing is taken that is added after it."""
@@ -228,6 +233,17 @@ class Schedule:
                 heap.remove(one)
                 heapq.heapify(heap)
             entry.waits, entry.taken = entry.waits + 1, False
+
+    def hold_again(self, tickets: Sequence[int]) -> None:
+        """Operations that were put back hold what was added after them, also what of it was taken."""
+        self._holding = OrderedDict.fromkeys(sorted({*self._holding, *tickets}))
+        self._held_from = next(iter(self._holding), math.inf)
+        offered, self._takeable = self._takeable, []
+        for ticket in offered:
+            self._offer(ticket)
+        for ticket in [ticket for ticket, entry in self._entries.items() if entry.taken and ticket > self._held_from]:
+            self.put_back(ticket)
+            self._release(ticket)
 
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""

@@ -180,10 +180,7 @@ class WriteBack:
             replaced = self.dirty.find(store_id, operation.rename.replaced_inode)
             source = self.dirty.find(store_id, operation.rename.inode)
             if replaced is not None:
-                successors = self._contents.flushes_of(source.ino) if source is not None else []
-                for flush in self._contents.flushes_of(replaced.ino):
-                    flush.replaced_by = successors[0] if successors else None
-                    flush.rename_ticket = flush.queue.schedule.last
+                self._contents.replace(replaced, source)
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode

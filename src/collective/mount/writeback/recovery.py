@@ -54,6 +54,7 @@ def take_up(
     for flush in flushes:
         queue, file = queue_of(flush.store_id), files.get(flush.ino)
         item = Queued([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.change)
+        item.submissions = 1
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
             resumed = Flush(file, queue, item, flush.place, growing=False, last=flush.last, frozen=file.frozen)

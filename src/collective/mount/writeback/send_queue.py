@@ -19,14 +19,13 @@ A batch is sent again until it is answered: every operation carries its id, so t
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
 mount tries it again. A content that is refused because its chunks are on no node that answers keeps its place instead,
-and is uploaded again. Only the changes that depend on it wait: a rename must not replace a good file with an empty one.
+and is uploaded again. After its first refusal it holds later changes as before.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -71,6 +70,7 @@ class Queued:
     takes_content: bool = False  # a create that no batch has: the file's content may go with it
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
+    submissions: int = 0  # calls that may have committed it
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
 
@@ -105,7 +105,6 @@ class StoreQueue:
         self._items: dict[int, Queued] = {}
         self.creates: dict[int, Queued] = {}
         """Of the files that this mount made and the library does not have, by number."""
-        self._holding: deque[tuple[int, float]] = deque()  # ticket of a content, and when it was added
         self._some = asyncio.Event()  # something may be taken …
         self._since = 0.0  # … since then
         self._hurry = asyncio.Event()  # … and should be, at once
@@ -143,8 +142,6 @@ class StoreQueue:
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         item.added_at = asyncio.get_running_loop().time()
         self._items[item.ticket] = item
-        if holds:
-            self._holding.append((item.ticket, item.added_at))
         self._look()
 
     def add_operation(
@@ -165,8 +162,8 @@ class StoreQueue:
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
-        while self._holding and self._holding[0][1] <= latest and self._holding[0][0] < before:
-            self.schedule.let_pass(self._holding.popleft()[0])
+        while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
+            self.schedule.let_pass(ticket)
         self._look()
 
     def make_ready(self, item: Queued, other: int = 0) -> None:
@@ -177,10 +174,20 @@ class StoreQueue:
         self._look()
 
     def put_back(self, item: Queued) -> None:
-        """It waits for one more `make_ready`. Only before `run`, or from `upload_again`."""
+        """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
         self.schedule.put_back(item.ticket)
-        if not self.schedule.takeable_count:
-            self._some.clear()
+        self._look()
+
+    def hold_again(self, items: list[Queued]) -> None:
+        """Contents that were put back hold what was added after them. Only from `upload_again`."""
+        self.schedule.hold_again([item.ticket for item in items])
+        self._look()
+
+    def is_named_between(self, number: int, first: Queued, last: Queued) -> bool:
+        """Whether a rename or link of the inode is queued between the two."""
+        items = map(self._items.get, range(first.ticket, last.ticket))
+        operations = (item.change.operation for item in items if item is not None and item.change is not None)
+        return any(number in (one.rename.inode, one.rename.replaced_inode, one.link.inode) for one in operations)
 
     def create_of(self, number: int) -> Queued | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
@@ -201,6 +208,8 @@ class StoreQueue:
                 self._since = asyncio.get_running_loop().time()
             if count >= BATCH_OPERATIONS or self._waiters:
                 self._hurry.set()
+        else:
+            self._some.clear()
 
     # ------------------------------------------------------------ waiting
 
@@ -284,6 +293,8 @@ class StoreQueue:
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
             await is_set_within(self._hurry, min(quiet_seconds, left))
+        if not self.schedule.takeable_count:  # it was put back meanwhile
+            return
         lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
@@ -315,6 +326,8 @@ class StoreQueue:
                     break
                 if not (isinstance(answer, Conflict) and (lost := _lost_contents(items, answer))):
                     return answer
+                for item in items[items.index(lost[0]) :]:  # those before it may have gone in an earlier portion
+                    item.submissions -= 1
                 self._upload_again(self, lost)
                 for item in lost:
                     if item.change is not None:  # its file is removed, and the removal may expect this content
@@ -341,6 +354,8 @@ class StoreQueue:
         operations = [item.change for item in items if item.change is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
+            for item in items:
+                item.submissions += 1
             try:
                 await self._sync_journal()
                 outcomes = await self._committer.submit(self._store_id, operations, compare_and_set=False)
