@@ -86,20 +86,10 @@ class Frozen(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class DirtyFile:
-    """One changed file.
+    """One changed file: `extents` of the journal, laid over a `base`.
 
-    `size_bytes` and `mtime_ns` are what stat reports; `time_ns` the wall time of the last change. `hole_bytes` of it
-    are zeros that are stored nowhere. That count is rather too low, since it is not looked up what a write fills, and
-    never so high that data would be missed (tar reads nothing of a file without blocks). `unsent_bytes` were written
-    since the last flush began, from the monotonic second `unsent_since` on (infinite: nothing was); `touched`: that of
-    the last change.
-
-    `records` are the seqs of its live writes and truncations, `base_seq` of its base record (0: none yet; or
-    IN_FIRST_WRITE), `unowned`: its last name is gone, nothing is sent any more. `busy` counts writes that are being
-    journalled. Records up to seq `upto` are in the base, except for [keep_start, keep_end). `in_place`: not all that
-    was written since the last flush began was added at the end. `for_recovery`: a database's journal, which others must
-    not find while a program here has it open. `may_be_complete`: since its last whole flush began, a program synced,
-    closed, renamed or truncated it.
+    `hole_bytes` of it are zeros that are stored nowhere. That count is rather too low, since it is not looked up what a
+    write fills, and never so high that data would be missed (tar reads nothing of a file without blocks).
     """
 
     ino: int
@@ -107,33 +97,41 @@ class DirtyFile:
     base: Base
     size_bytes: int
     mtime_ns: int
-    base_limit: int
-    time_ns: int = 0
+    base_limit: int  # the base is cut off from here on
+    time_ns: int = 0  # wall time of the last change
     extents: Extents = field(default_factory=Extents)
-    records: list[int] = field(default_factory=list)
-    base_seq: int = 0
-    upto: int = 0
-    keep_start: int = 0
-    keep_end: int = 0
-    provisional: bool = False
-    unowned: bool = False
-    is_shared_memory: bool = False  # of a database: unowned although it has a name
-    writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # of the table, while that shows the file
-    busy: int = 0
-    touched: float = 0.0
-    frozen: Frozen | None = None
-    unsent_bytes: int = 0
-    unsent_since: float = math.inf
-    in_place: bool = False
-    may_be_complete: bool = False
-    for_recovery: bool = False
-    may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
-    chunks: ChangedChunks = field(init=False)
     hole_bytes: int = field(init=False)
+    chunks: ChangedChunks = field(init=False)
+
+    # in the journal
+    records: list[int] = field(default_factory=list)  # seqs of the live writes and truncations
+    base_seq: int = 0  # of the base record; 0: none yet; or IN_FIRST_WRITE
+    busy: int = 0  # writes that are being journalled
     _cuts: set[int] = field(default_factory=set)  # the truncations among the records
     _grown_by: int = 0  # the last truncation, if it only added zeros
-    _last_end: int = 0
+
+    # what the last flush brought into the base
+    upto: int = 0  # the records up to this seq, except for the bytes in [keep_start, keep_end)
+    keep_start: int = 0
+    keep_end: int = 0
+    provisional: bool = False  # the file was open, so a final flush must follow
+
+    # whether and when to flush
+    unowned: bool = False  # its last name is gone: nothing is sent any more
+    is_shared_memory: bool = False  # of a database: unowned although it has a name
+    for_recovery: bool = False  # a database's journal, which others must not find while a program here has it open
+    writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # of the table, while that shows the file
+    touched: float = 0.0  # monotonic time of the last change
+    unsent_bytes: int = 0  # written since the last flush began …
+    unsent_since: float = math.inf  # … from this monotonic time on …
+    in_place: bool = False  # … and not only at the end
+    may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
+    may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
+
+    # the flush under way, and the next
+    frozen: Frozen | None = None
     _mark: Frozen | None = None  # what the next freeze takes
+    _last_end: int = 0  # of the last write: a growing flush leaves out that chunk
     _cut_until_mark: int = _NEVER  # the shortest that the file was from the last freeze to the last mark …
     _cut_since_mark: int = _NEVER  # … and since
 
@@ -215,12 +213,7 @@ class DirtyFile:
 
     def supersede(self, size_bytes: int) -> list[int]:
         """A truncation to `size_bytes` comes next. Forget the record before it if both only add zeros; its seq."""
-        if (
-            self.frozen is None
-            and self._grown_by
-            and self._last_seq() == self._grown_by
-            and size_bytes >= self.size_bytes
-        ):
+        if self.frozen is None and 0 < self._grown_by == self._last_seq() and size_bytes >= self.size_bytes:
             self._cuts.remove(self._grown_by)
             return [self.records.pop()]
         return []

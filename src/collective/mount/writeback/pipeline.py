@@ -17,6 +17,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
 
@@ -60,46 +61,36 @@ FEW_RECORDS = 256  # a file with fewer is not sent early for that
 MOST_QUEUED = 20_000  # changes of all DataStores: 220 MB when each brings an inline content
 
 
+@dataclass(eq=False)
 class WriteBack:
-    """The way of all changes. An async context manager: inside it the background work runs.
+    """The way of all changes. An async context manager: inside it the background work runs."""
 
-    `on_settled` gets what the home's own database shows from now on. `may_rest`: whether the
-    journal is safe enough for what changes in a DataStore; it can be sent rarely then. `journal_of` finds the unsent
-    rollback journal or log of a database.
-    """
+    journal: Journal
+    dirty: DirtyTable
+    _committer: Committer
+    _open_source: OpenSource
+    _author: Author
+    _clock: Clock
+    _observer: Observer
+    _on_settled: Callable[[Settled], None]  # gets what the home's own database shows from now on
+    _may_rest: Callable[[bytes], bool]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
+    _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
 
-    def __init__(
-        self,
-        journal: Journal,
-        dirty: DirtyTable,
-        committer: Committer,
-        open_source: OpenSource,
-        author: Author,
-        clock: Clock,
-        observer: Observer,
-        on_settled: Callable[[Settled], None],
-        may_rest: Callable[[bytes], bool],
-        journal_of: Callable[[int], DirtyFile | None],
-    ) -> None:
-        self.journal = journal
-        self.dirty = dirty
-        self._committer = committer
-        self._clock = clock
-        self._observer = observer
-        self._on_settled = on_settled
+    def __post_init__(self) -> None:
+        self._pace = Pace(self._needs_room)
+        self._timing = timing = SendTiming(self._may_rest)
+        uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
+        self._contents = Contents(self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue)
         self._queues: dict[bytes, StoreQueue] = {}
-        self._group: asyncio.TaskGroup | None = None
-        self._tasks: list[asyncio.Task[None]] = []
         self._closing: dict[int, None] = {}  # closed, and not released yet
         self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # when and how to drop them
+
+        # background work
+        self._group: asyncio.TaskGroup | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
-        self._pace = Pace(self._needs_room)
-        self._timing = SendTiming(may_rest)
-        uploads = Uploads(journal, committer, open_source, self._pace, author)
-        self._contents = Contents(journal, dirty, uploads, self._timing, clock, observer, self._queue)
-        journal.on_pressure = self._relieve
-        self._journal_of = journal_of
+        self.journal.on_pressure = self._relieve
 
     @property
     def trouble(self) -> str:

@@ -75,47 +75,38 @@ class Queued:
     is_surprise: bool = False  # it was taken, and did not end as it was asked
 
 
+@dataclass(eq=False)
 class StoreQueue:
-    """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
-    power cut a journal that is older than the library would send contents in conflict with their own successors.
-    `answered` gets each batch once all of it is answered. `needs_room`: whether the journal is filling up.
-    `upload_again` gets contents whose chunks are missing; it puts back those that it can upload."""
+    """One DataStore's queue. The journal is synced before anything is sent: after a power cut a journal that is older
+    than the library would send contents in conflict with their own successors."""
 
-    def __init__(
-        self,
-        store_id: bytes,
-        committer: Committer,
-        observer: Observer,
-        sync_journal: Callable[[], Awaitable[None]],
-        answered: Callable[[StoreQueue, list[Queued]], None],
-        needs_room: Callable[[], bool] = bool,
-        upload_again: Callable[[StoreQueue, list[Queued]], None] = lambda queue, lost: None,
-    ) -> None:
-        self._store_id = store_id
-        self._committer = committer
-        self._observer = observer
-        self._sync_journal = sync_journal
-        self._answered = answered
-        self._needs_room = needs_room
-        self._upload_again = upload_again
+    _store_id: bytes
+    _committer: Committer
+    _observer: Observer
+    _sync_journal: Callable[[], Awaitable[None]]  # raises Full, Unreachable
+    _answered: Callable[[StoreQueue, list[Queued]], None]  # gets each batch once all of it is answered
+    _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
+    _upload_again: Callable[[StoreQueue, list[Queued]], None] = lambda queue, lost: None  # puts back what it can upload
+
+    def __post_init__(self) -> None:
+        self.schedule = Schedule()  # for others to ask; only this queue changes it
+        self._items: dict[int, Queued] = {}  # by ticket
+        self.creates: dict[int, Queued] = {}  # of files that the library does not have, by inode number
+        self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
+        self.failure: CollectiveError | None = None  # of the last attempt to send
+        self._is_sending = False
+
+        # when the next batch goes
+        self._takeable = asyncio.Event()
+        self._takeable_since = 0.0
+        self._hurry = asyncio.Event()
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self._last_removal = 0  # its ticket
-        self.schedule = Schedule()
-        """For others to ask; only this queue changes it."""
-        self._items: dict[int, Queued] = {}
-        self.creates: dict[int, Queued] = {}
-        """Of the files that this mount made and the library does not have, by number."""
-        self._some = asyncio.Event()  # something may be taken …
-        self._since = 0.0  # … since then
-        self._hurry = asyncio.Event()  # … and should be, at once
+
+        # callers that wait
         self._woken = asyncio.Event()
-        self._waiters = 0
-        self._is_sending = False
-        self._limit = BACKLOG_OPERATIONS
-        self.failure: CollectiveError | None = None
-        """Why the last attempt to send failed, None when it did not."""
-        self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []
-        """Operations that were left, and why."""
+        self._waiters = 0  # in `finished`
+        self._throttle_length = BACKLOG_OPERATIONS
 
     def __len__(self) -> int:
         return len(self._items)
@@ -142,7 +133,7 @@ class StoreQueue:
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         item.added_at = asyncio.get_running_loop().time()
         self._items[item.ticket] = item
-        self._look()
+        self._notify_sender()
 
     def add_operation(
         self, seq: int, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
@@ -157,31 +148,31 @@ class StoreQueue:
     def let_pass(self, item: Queued) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
         self.schedule.let_pass(item.ticket)
-        self._look()
+        self._notify_sender()
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
-        self._look()
+        self._notify_sender()
 
     def make_ready(self, item: Queued, other: int = 0) -> None:
         """`item.change` is what it shall be. It goes when nothing holds the ticket `other` either."""
         self.schedule.make_ready(item.ticket, other)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
-        self._look()
+        self._notify_sender()
 
     def put_back(self, item: Queued) -> None:
         """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
         self.schedule.put_back(item.ticket)
-        self._look()
+        self._notify_sender()
 
     def hold_again(self, items: list[Queued]) -> None:
         """Contents that were put back hold what was added after them. Only from `upload_again`."""
         self.schedule.hold_again([item.ticket for item in items])
-        self._look()
+        self._notify_sender()
 
     def is_named_between(self, number: int, first: Queued, last: Queued) -> bool:
         """Whether a rename or link of the inode is queued between the two."""
@@ -200,16 +191,15 @@ class StoreQueue:
         changes = (change and change.operation.WhichOneof("change") for change in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
-    def _look(self) -> None:
-        count = self.schedule.takeable_count
-        if count:
-            if not self._some.is_set():
-                self._some.set()
-                self._since = asyncio.get_running_loop().time()
-            if count >= BATCH_OPERATIONS or self._waiters:
-                self._hurry.set()
-        else:
-            self._some.clear()
+    def _notify_sender(self) -> None:
+        if not (count := self.schedule.takeable_count):
+            self._takeable.clear()
+            return
+        if not self._takeable.is_set():
+            self._takeable.set()
+            self._takeable_since = asyncio.get_running_loop().time()
+        if count >= BATCH_OPERATIONS or self._waiters:
+            self._hurry.set()
 
     # ------------------------------------------------------------ waiting
 
@@ -224,7 +214,7 @@ class StoreQueue:
         self._waiters += 1
         patience = None if is_patient else PATIENCE_SECONDS
         try:
-            self._look()
+            self._notify_sender()
             while not self._items.keys().isdisjoint(waiting):
                 if check is not None:
                     check()
@@ -243,11 +233,11 @@ class StoreQueue:
         Raises: Full when it has held `most` changes for FULL_SECONDS.
         """
         is_full = len(self) >= most
-        if not is_full and len(self) < self._limit:
+        if not is_full and len(self) < self._throttle_length:
             return
         try:
             async with asyncio.timeout(FULL_SECONDS if is_full else THROTTLE_SECONDS):
-                while len(self) >= (most if is_full else self._limit):
+                while len(self) >= (most if is_full else self._throttle_length):
                     await self._woken.wait()
         except TimeoutError:
             if is_full:
@@ -255,7 +245,7 @@ class StoreQueue:
                 hint = "`collective pending` says what holds them up; write again when they are sent"
                 self._observer.error("mount.backlog_full", reason=reason, changes=len(self), hint=hint)
                 raise Full(reason, hint) from None
-            self._limit = len(self) + BACKLOG_OPERATIONS
+            self._throttle_length = len(self) + BACKLOG_OPERATIONS
 
     def check_sending(self) -> None:
         """Raises: Unreachable when the last attempt to send failed."""
@@ -271,12 +261,12 @@ class StoreQueue:
         """Send batches for ever."""
         took_seconds = 0.0  # until the last batch was answered
         while True:
-            await self._some.wait()
+            await self._takeable.wait()
             await self._gather(max(QUIET_SECONDS, took_seconds))
             self._hurry.clear()
-            self._some.clear()
+            self._takeable.clear()
             batch = self._take()
-            self._look()
+            self._notify_sender()
             if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
@@ -288,7 +278,7 @@ class StoreQueue:
     async def _gather(self, quiet_seconds: float) -> None:
         """Return when the batch shall go: see above."""
         loop = asyncio.get_running_loop()
-        latest = self._since + LONGEST_SECONDS
+        latest = self._takeable_since + LONGEST_SECONDS
         seen = 0
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
@@ -345,7 +335,8 @@ class StoreQueue:
             del self._items[item.ticket]
         self.schedule.finish([item.ticket for item in batch])
         # a raised limit falls half as fast as the queue, so writers go on meanwhile
-        self._limit = max(BACKLOG_OPERATIONS, min(self._limit - len(batch) // 2, len(self) + BACKLOG_OPERATIONS))
+        lowered = min(self._throttle_length - len(batch) // 2, len(self) + BACKLOG_OPERATIONS)
+        self._throttle_length = max(BACKLOG_OPERATIONS, lowered)
         self._answered(self, batch)
         self.wake()
 
