@@ -21,6 +21,7 @@ from replay_world import (
     changes,
     held_uploads,
     mounted,
+    replayed,
     submitted,
     until,
 )
@@ -537,6 +538,52 @@ async def test_nothing_overtakes_a_content_that_goes_to_another_node(world: Worl
         await mount.replay.wait()
         assert len(mount.committer.uploads) == 2
         assert changes(mount.committer)[-2:] == ["set_content", "unlink"]
+
+
+async def test_the_close_of_a_synced_file_is_sent_once_after_a_crash(world: World) -> None:
+    """A second operation would bring the file back under a conflict name, if it is gone by then."""
+    async with mounted(world) as mount:
+        number = mount.create(b"file")
+        mount.opened(number)
+        await mount.write(number, 0, b"x" * 10_000)
+        await mount.replay.wait()
+        mount.committer.submit_failure = Unreachable("no answer")
+        mount.closed(number)
+        await until(lambda: mount.replay.trouble)
+        journals = world.killed()
+    assert await replayed(world, journals) == ["set_content"]
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+async def test_files_that_share_a_temporary_name_stay_whole_while_the_node_is_away(
+    world: World, is_synced: bool
+) -> None:
+    """The last save needs no node, but waits for the one before it."""
+    shown: set[bytes] = set()
+
+    async def look(place: str) -> None:
+        shown.update(data for name, data in world.listing().items() if name != b"new")
+
+    saves = [(b"a", b"1" * 10_000), (b"b", b"2" * 10_000), (b"a", b"3")]
+    async with mounted(world, world.committer(look)) as mount:
+        numbers = {name: await mount.put(name, b"old") for name in (b"a", b"b")}
+        await mount.replay.wait()
+        mount.committer.upload_failure = Unreachable("the node is away")
+        for name, data in saves:
+            mount.opened(new := mount.create(b"new"))
+            await mount.write(new, 0, data)
+            if is_synced:
+                mount.replay.synced(world.ino(new))
+                await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+            mount.closed(new)
+            await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+            mount.rename(new, b"new", name, numbers[name])
+            mount.replay.forget(world.ino(numbers[name]))
+            numbers[name] = new
+        await submitted(mount.replay)
+        mount.committer.upload_failure = None
+        await mount.replay.wait()
+    assert shown == {b"old", *dict(saves).values()}
 
 
 async def test_a_removed_file_does_not_wait_for_its_dead_node(world: World) -> None:

@@ -1,6 +1,7 @@
-"""A program saves a file by rename again and again, in virtual time, while nodes and mounts die.
+"""A program saves files by rename again and again, in virtual time, while nodes and mounts die.
 
-After every commit the library must show a whole saved content under the file's name.
+After every commit the library must show a whole saved content under each file's name. About one story in 300,
+beyond these seeds, meets the exception after a crash that docs/protocol/write-queue.md names under "Missing chunks".
 """
 
 from __future__ import annotations
@@ -29,14 +30,15 @@ class Story:
         self.lag_seconds = self.dice.choice([0.003, 0.03, 0.2])
         self.shares_name, self.syncs = self.dice.random() < 0.5, self.dice.random() < 0.5
         self.sizes = self.dice.choice([[5000], [10, 5000], [10, 5000, 40_000]])
-        self.saved = [b"old"]
-        self.shown: list[bytes] = []
+        self.saved = {name: [b"old"] for name in [b"a", b"b", b"c"][: self.dice.randint(1, 3)]}
+        self.numbers: dict[bytes, int] = {}
+        self.torn: set[bytes] = set()
         self.lost: set[bytes] = set()
         self.away_until = 0.0
 
     async def play(self) -> None:
         async with mounted(self.world) as mount:
-            paper = await mount.put(b"paper", self.saved[0])
+            self.numbers = {name: await mount.put(name, b"old") for name in self.saved}
             await mount.replay.wait()
         kills = self.dice.choice([0, 0, 1, 2])
         for life in range(kills + 1):
@@ -44,8 +46,8 @@ class Story:
             committer.lost, committer.never = self.lost, self.blank_if_discarded
             async with mounted(self.world, committer, self.journals / str(life)) as mount:
                 mount.clock.monotonic = asyncio.get_running_loop().time
-                for _ in range(self.dice.randint(1, 4)):
-                    paper = await self.save(mount, paper)
+                for _ in range(self.dice.randint(1, 6)):
+                    await self.save(mount, self.dice.choice(list(self.saved)))
                 if life < kills:
                     shutil.copytree(self.journals / str(life), self.journals / str(life + 1))
                     committer.submit_failure = Unreachable("the mount is dead")
@@ -53,9 +55,10 @@ class Story:
                     await all_settled(mount)
         shutil.rmtree(self.journals)
 
-    async def save(self, mount: Mount, replaced: int) -> int:
-        name, data = b"new" if self.shares_name else b"new-%d" % len(self.saved), b""
-        number = mount.create(name)
+    async def save(self, mount: Mount, target: bytes) -> None:
+        replaced = self.numbers[target]
+        name, data = b"new" if self.shares_name else b"new-%d" % replaced, b""
+        number = self.numbers[target] = mount.create(name)
         mount.opened(number)
         for _ in range(self.dice.randint(1, 2)):
             part = self.dice.randbytes(self.dice.choice(self.sizes))
@@ -66,12 +69,11 @@ class Story:
             await self.pause()
         mount.closed(number)
         await self.pause()
-        self.saved.append(data)
+        self.saved[target].append(data)
         mount.replay.end_rest(self.world.ino(number))
-        mount.rename(number, name, b"paper", replaced)
+        mount.rename(number, name, target, replaced)
         mount.replay.removed(self.world.ino(replaced), is_open=False)
         await self.pause()
-        return number
 
     def blank_if_discarded(self, change: submit_pb2.StagedOperation) -> bool:
         if change.content_discarded:
@@ -83,7 +85,7 @@ class Story:
 
     async def lag_or_fail(self, place: str) -> None:
         if place == "submitted":
-            self.shown.append(self.world.read(b"paper"))
+            self.torn.update(name for name, saved in self.saved.items() if self.world.read(name) not in saved)
         await asyncio.sleep(self.dice.random() * self.lag_seconds)
         now = asyncio.get_running_loop().time()
         if place == "submit" and self.dice.random() < 0.2:
@@ -101,7 +103,7 @@ def test_a_file_that_is_saved_by_rename_is_always_whole(world: World, seed: int)
         story = Story(world, number)
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             runner.run(story.play())
-        assert [len(data) for data in story.shown if data not in story.saved] == [], f"story {number}"
-        assert world.listing() == {b"paper": story.saved[-1]}
+        assert not story.torn, f"story {number}"
+        assert world.listing() == {name: saved[-1] for name, saved in story.saved.items()}
         assert {one.outcome for one in world.outcomes} == {submit_pb2.APPLIED}
         world.clear()

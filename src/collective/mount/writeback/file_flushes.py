@@ -193,10 +193,11 @@ class Contents:
 
     def _first_not_stalled(self, queue: StoreQueue, late_upto: int) -> int:
         tickets: list[int] = []
+        late_upto = queue.schedule.last_tied_to(late_upto)
         for ino, flush in self._under_way.items():
             if flush.queue is not queue or not flush.is_awaited:
                 continue
-            places = [item.ticket for one in self.flushes_of(ino) for item in (one.item, *one.emptied)]
+            places = [one.item.ticket for one in self.flushes_of(ino)]
             flush.is_late = flush.is_late or min(places) <= late_upto
             if flush.is_late or isinstance(self.waiting.get(ino), Full):
                 tickets += places
@@ -399,7 +400,7 @@ class Contents:
         )
         flush.item.change, flush.item.seqs = change, [seq]
         self.expect_answer(flush)
-        flush.let_go()
+        flush.queue.make_ready(flush.item)
 
     def upload_again(self, queue: StoreQueue, lost: list[Queued]) -> None:
         """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
@@ -413,7 +414,6 @@ class Contents:
                 reason = "the coordinator does not find the uploaded chunks"
                 self._cannot_store(flush, Unreachable(reason, "look at the nodes in `collective status`"))
             self._start(flush)
-        self.join_saves(queue)
 
     def _withdraw(self, flush: Flush) -> None:
         """Take back a journalled operation that is not committed. The content keeps its place."""
@@ -423,51 +423,30 @@ class Contents:
         self._journal.settle(item.seqs)
         item.change, item.seqs, item.submissions = None, [], 0
 
-    # ------------------------------------------------------------ saves by rename
+    def awaited_by_ties(self, queue: StoreQueue) -> list[int]:
+        """The tickets of the contents that tied changes can wait for. That would never end for one that follows a
+        content which waits for a tied change itself, as under a temporary name that is used again."""
+        behind_ties = queue.schedule.blocked_by(queue.schedule.tied)
+        tickets: list[int] = []
+        for flush in [flush for flush in self._under_way.values() if flush.queue is queue]:
+            is_cycle = flush.item.ticket in behind_ties and not self._skip_to_following(flush)
+            flushes = [flush] if is_cycle else self.flushes_of(flush.file.ino)
+            tickets += [one.item.ticket for one in flushes if one.is_awaited]
+        return tickets
 
-    def replace(self, replaced: DirtyFile, source: DirtyFile | None) -> None:
-        """The newest change is a rename of `source` (None: it has no unsent content) over `replaced`."""
-        successor = self._under_way.get(source.ino) if source is not None else None
-        for flush in self.flushes_of(replaced.ino):
-            if successor is not None and flush.is_awaited:
-                successor = self._skip_to_following(successor)
-            flush.replaced_by, flush.rename_ticket = successor, flush.queue.schedule.last
-
-    def _skip_to_following(self, flush: Flush) -> Flush:
-        """Drop an unsent content for the file's next one, if possible; returns the one that is under way then. Two
-        contents of a file take two batches, and between them others would see the earlier save that it replaces."""
-        following, item, queue = flush.following, flush.item, flush.queue
-        if following is None or flush.is_in_create or item.submissions or queue.schedule.is_taken(item.ticket):
-            return flush
-        if queue.is_named_between(flush.file.ino & NUMBER_MASK, item, following.item):
-            return flush
+    def _skip_to_following(self, flush: Flush) -> bool:
+        """Drop an unsent content for the file's next one; whether that was possible."""
+        if flush.following is None or flush.is_in_create or flush.item.submissions:
+            return False
+        if flush.queue.is_named_between(flush.file.ino & NUMBER_MASK, flush.item, flush.following.item):
+            return False
         if not flush.is_awaited:
             self._withdraw(flush)
         flush.cancel_upload()
-        flush.replaced_by, flush.following, flush.rename_ticket = following, None, 0
-        flush.drop()
+        flush.queue.make_ready(flush.item)
         del self._under_way[flush.file.ino]
-        self._begin(following)
-        return following
-
-    def join_saves(self, queue: StoreQueue) -> None:
-        """Of several queued saves by rename of one file, the first waits until the others can go with it. The content
-        of a replaced file may be gone, and others must not find it under the name meanwhile."""
-        inos = {ino & NUMBER_MASK: ino for ino, one in self._under_way.items() if one.queue is queue}
-        first: dict[int, Queued] = {}  # by inode number: the first rename of it, or of a file that it replaced
-        for item, rename in queue.renames():
-            if rename.flags or rename.replaced_inode not in first:
-                first.setdefault(rename.inode, item)
-                continue
-            earlier = first[rename.inode] = first[rename.replaced_inode]
-            queue.put_back(earlier)
-            if (flush := self._under_way.get(inos.get(rename.inode, 0))) is not None:
-                flush = self._skip_to_following(flush).latest_before(item.ticket)
-            if flush is not None and flush.is_awaited:
-                flush.emptied.append(earlier)
-                flush.emptied_until = max(flush.emptied_until, item.ticket)
-            else:
-                queue.make_ready(earlier, item.ticket)
+        self._begin(flush.following)
+        return True
 
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
         """The content stays under way: reported at fsync, sent by the next mount."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from blake3 import blake3
 
@@ -21,8 +21,7 @@ class Flush:
     create takes it along, `item` is the create's.
 
     A replaced file whose upload is dropped has nothing to send any more. Its place in the queue is kept all
-    the same until the content that `replaced_by` names and the replacing rename can go in one batch with it, else
-    others would see an empty file meanwhile.
+    the same until the replacing rename can go in one batch with it, else others would see an empty file meanwhile.
     """
 
     file: DirtyFile
@@ -39,10 +38,7 @@ class Flush:
     refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
-    replaced_by: Flush | None = None
     rename_ticket: int = 0  # of the rename that replaces its file
-    emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go …
-    emptied_until: int = 0  # … and nothing holds this ticket
 
     @property
     def is_awaited(self) -> bool:
@@ -75,14 +71,6 @@ class Flush:
         is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
 
-    def latest_before(self, ticket: int) -> Flush:
-        """The file's content that earlier changes can wait for: the following one only if this one is sent, since it
-        may depend on those changes, through a temporary name that is used again."""
-        if self.following is None or self.following.item.ticket > ticket:
-            return self
-        is_sent = self.item.ticket not in self.queue.schedule or self.queue.schedule.is_taken(self.item.ticket)
-        return self.following if is_sent else self
-
     def cancel_upload(self) -> None:
         if self.task is not None:
             self.task.cancel()
@@ -98,7 +86,7 @@ class Flush:
     def move_behind(self, place: int) -> None:
         """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest
         change. Its earlier place passes through, with nothing to send."""
-        self.let_go()
+        self.queue.make_ready(self.item)
         self.item, self.place = Queued([], None), place
         self.queue_up()
 
@@ -110,13 +98,6 @@ class Flush:
         """The content cannot be sent soon: what was queued after it goes on."""
         self.queue.let_pass(self.item)
 
-    def let_go(self) -> None:
-        """The place in the queue is what it shall be, and so are those that were kept for it."""
-        emptied, self.emptied = self.emptied, []
-        self.queue.make_ready(self.item, self.emptied_until if self.dropped else 0)
-        for item in emptied:
-            self.queue.make_ready(item, max(self.item.ticket, self.emptied_until))
-
     def drop_following(self) -> None:
         if self.following is not None:
             self.following.drop()
@@ -125,23 +106,9 @@ class Flush:
     def drop(self) -> None:
         """The content is not wanted any more."""
         self.dropped = True
-        self.let_pass()
-        self.emptied_until = max(self.emptied_until, self.rename_ticket)
-        successor = self.replaced_by
-        while successor is not None and successor is not self:
-            successor = successor.latest_before(self.emptied_until)
-            if successor is self or not successor.dropped:
-                break
-            self.emptied_until = max(self.emptied_until, successor.emptied_until)
-            successor = successor.replaced_by
-        # two files may have replaced each other, by other names
-        self.replaced_by = successor if successor is not self else None
-        if successor is not None and successor.is_awaited:
-            successor.emptied += [*self.emptied, self.item]
-            successor.emptied_until = max(successor.emptied_until, self.emptied_until)
-            self.emptied = []
-        else:
-            self.let_go()
+        if self.rename_ticket:
+            self.queue.tie(self.item, self.rename_ticket)
+        self.queue.make_ready(self.item)
 
 
 def fill_create(create: feed_pb2.Create, data: bytes, mtime_ns: int) -> None:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
@@ -113,7 +113,7 @@ class Schedule:
         self._holding: OrderedDict[int, None] = OrderedDict()  # not ready, and nothing passes them
         self._held_from = math.inf
         self._held: list[int] = []  # a heap: takeable but for that
-        self._postponed: list[tuple[int, int]] = []  # a heap: what is held, and what becomes ready with it
+        self._tied: dict[int, int] = {}  # see `tie`
         self.last = 0
         """The newest ticket."""
         self.last_holding = 0
@@ -183,13 +183,10 @@ class Schedule:
     def _sharing_since(self, key: Key, first: int) -> Iterator[int]:
         return takewhile(lambda ticket: ticket >= first, reversed(self._sharing[key]))
 
-    def make_ready(self, ticket: int, other: int = 0) -> None:
-        """An operation added as not ready may be taken now, or as soon as nothing holds the `other`; once."""
+    def make_ready(self, ticket: int) -> None:
+        """An operation added as not ready may be taken now; once."""
         self.let_pass(ticket)
-        if other < self._held_from:
-            self._release(ticket)
-        else:
-            heapq.heappush(self._postponed, (other, ticket))
+        self._release(ticket)
 
     def is_taken(self, ticket: int) -> bool:
         return self._entries[ticket].taken
@@ -205,8 +202,6 @@ class Schedule:
         self._held_from = next(iter(self._holding), math.inf)
         while self._held and self._held[0] < self._held_from:
             heapq.heappush(self._takeable, heapq.heappop(self._held))
-        while self._postponed and self._postponed[0][0] < self._held_from:
-            self._release(heapq.heappop(self._postponed)[1])
 
     def take(self, limit: int) -> list[int]:
         """Up to `limit` operations, to be sent in this order."""
@@ -244,6 +239,42 @@ class Schedule:
         for ticket in [ticket for ticket, entry in self._entries.items() if entry.taken and ticket > self._held_from]:
             self.put_back(ticket)
             self._release(ticket)
+
+    @property
+    def tied(self) -> Collection[int]:
+        return self._tied.keys()
+
+    def tie(self, ticket: int, later: int) -> None:
+        """An operation is put back until `untie` finds that a later one can be taken with it."""
+        if ticket not in self._tied:
+            self.put_back(ticket)
+        self._tied[ticket] = max(later, self._tied.get(ticket, 0))
+
+    def untie(self, awaited: Iterable[int]) -> None:
+        """Release the tied operations whose later ones are not held, and wait for none of the `awaited`."""
+        blocked = self.blocked_by([*awaited, *(ticket for ticket in self._entries if ticket > self._held_from)])
+        for ticket in [ticket for ticket, later in self._tied.items() if later not in blocked]:
+            del self._tied[ticket]
+            self._release(ticket)
+
+    def last_tied_to(self, upto: int) -> int:
+        """The last ticket that the operations up to this one may wait for."""
+        for ticket, later in sorted(self._tied.items()):
+            if ticket <= upto:
+                upto = max(upto, later)
+        return upto
+
+    def blocked_by(self, tickets: Iterable[int]) -> set[int]:
+        """These unfinished operations, and all that wait for one of them through keys or ties."""
+        tied_to: dict[int, list[int]] = {}
+        for ticket, later in self._tied.items():
+            tied_to.setdefault(later, []).append(ticket)
+        blocked, found = set[int](), list(tickets)
+        for ticket in found:
+            if ticket not in blocked:
+                blocked.add(ticket)
+                found += [*self._entries[ticket].followers, *tied_to.get(ticket, ())]
+        return blocked
 
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""
@@ -285,13 +316,8 @@ class Schedule:
 
     def first_independent(self, tickets: Iterable[int]) -> int:
         """The first unfinished operation that is none of these and depends on none; else the next ticket."""
-        blocked = set(tickets)
-        for ticket, entry in self._entries.items():
-            if ticket not in blocked:
-                return ticket
-            if not entry.taken:
-                blocked.update(entry.followers)
-        return self.last + 1
+        blocked = self.blocked_by(tickets)
+        return next((ticket for ticket in self._entries if ticket not in blocked), self.last + 1)
 
     def _release(self, ticket: int) -> None:
         entry = self._entries[ticket]

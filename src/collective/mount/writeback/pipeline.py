@@ -169,9 +169,8 @@ class WriteBack:
         """What a queued change means to contents that are not sent yet."""
         if operation.rename.replaced_inode and not operation.rename.flags:
             replaced = self.dirty.find(store_id, operation.rename.replaced_inode)
-            source = self.dirty.find(store_id, operation.rename.inode)
-            if replaced is not None:
-                self._contents.replace(replaced, source)
+            for flush in self._contents.flushes_of(replaced.ino) if replaced is not None else ():
+                flush.rename_ticket = flush.queue.schedule.last
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -619,6 +618,7 @@ class WriteBack:
                 self._answered,
                 self._needs_room,
                 self._contents.upload_again,
+                self._contents.awaited_by_ties,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

@@ -68,7 +68,7 @@ def take_up(
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
     for store_id in {record.store_id for record in operations}:
-        contents.join_saves(queue_of(store_id))
+        queue_of(store_id).join_saves()
     return operations
 
 
@@ -136,7 +136,8 @@ def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes:
 
 
 def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:
-    """Whether the flush brings nothing new. One that ends at the same write may: the file's last chunk, for example."""
+    """Whether the flush brings nothing new. One that ends at the same write may: the last chunk, or the close."""
     if flush.upto == base.upto:
-        return content_of(flush.change.operation).version_id == base.content.version_id
+        closes = flush.last and base.provisional
+        return not closes and content_of(flush.change.operation).version_id == base.content.version_id
     return flush.upto < base.upto

@@ -20,6 +20,9 @@ Only an answer settles an operation; after any error of the call as a whole the 
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
 mount tries it again. A content that is refused because its chunks are on no node that answers keeps its place instead,
 and is uploaded again. After its first refusal it holds later changes as before.
+
+The content of a file that a queued rename replaces may be gone. What would show that file is *tied* to the rename: it
+waits until both can go together.
 """
 
 from __future__ import annotations
@@ -87,6 +90,7 @@ class StoreQueue:
     _answered: Callable[[StoreQueue, list[Queued]], None]  # gets each batch once all of it is answered
     _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
     _upload_again: Callable[[StoreQueue, list[Queued]], None] = lambda queue, lost: None  # puts back what it can upload
+    _awaited_by_ties: Callable[[StoreQueue], list[int]] = lambda queue: []  # tickets of contents not yet uploaded
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
@@ -99,6 +103,7 @@ class StoreQueue:
         # when the next batch goes
         self._takeable = asyncio.Event()
         self._takeable_since = 0.0
+        self._may_untie = False
         self._hurry = asyncio.Event()
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self._last_removal = 0  # its ticket
@@ -120,11 +125,6 @@ class StoreQueue:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
         yield from self.left
         yield from ((item.change.operation, self.failure) for item in self._items.values() if item.change is not None)
-
-    def renames(self) -> list[tuple[Queued, feed_pb2.Rename]]:
-        """Those that are not answered, in order."""
-        changes = ((item, item.change.operation) for item in self._items.values() if item.change is not None)
-        return [(item, operation.rename) for item, operation in changes if operation.HasField("rename")]
 
     # ------------------------------------------------------------ in
 
@@ -148,21 +148,35 @@ class StoreQueue:
     def let_pass(self, item: Queued) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
         self.schedule.let_pass(item.ticket)
-        self._notify_sender()
+        self._notify_sender(may_untie=True)
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
-        self._notify_sender()
+        self._notify_sender(may_untie=True)
 
-    def make_ready(self, item: Queued, other: int = 0) -> None:
-        """`item.change` is what it shall be. It goes when nothing holds the ticket `other` either."""
-        self.schedule.make_ready(item.ticket, other)
+    def make_ready(self, item: Queued) -> None:
+        """`item.change` is what it shall be."""
+        self.schedule.make_ready(item.ticket)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
-        self._notify_sender()
+        self._notify_sender(may_untie=True)
+
+    def tie(self, item: Queued, rename_ticket: int) -> None:
+        """It waits until the rename can go with it."""
+        self.schedule.tie(item.ticket, rename_ticket)
+        self._notify_sender(may_untie=True)
+
+    def join_saves(self) -> None:
+        """Tie each file's first rename to the one that replaces the file. Not while a call is under way."""
+        first: dict[int, Queued] = {}  # by inode number
+        for item in self._items.values():
+            if item.change is not None and (rename := item.change.operation.rename).inode:
+                if rename.replaced_inode in first and not rename.flags:
+                    self.tie(first[rename.replaced_inode], item.ticket)
+                first.setdefault(rename.inode, item)
 
     def put_back(self, item: Queued) -> None:
         """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
@@ -191,14 +205,16 @@ class StoreQueue:
         changes = (change and change.operation.WhichOneof("change") for change in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
-    def _notify_sender(self) -> None:
-        if not (count := self.schedule.takeable_count):
+    def _notify_sender(self, *, may_untie: bool = False) -> None:
+        if may_untie and self.schedule.tied:
+            self._may_untie = True
+        if not (count := self.schedule.takeable_count) and not self._may_untie:
             self._takeable.clear()
             return
         if not self._takeable.is_set():
             self._takeable.set()
             self._takeable_since = asyncio.get_running_loop().time()
-        if count >= BATCH_OPERATIONS or self._waiters:
+        if count >= BATCH_OPERATIONS or (count and self._waiters):
             self._hurry.set()
 
     # ------------------------------------------------------------ waiting
@@ -263,10 +279,15 @@ class StoreQueue:
         while True:
             await self._takeable.wait()
             await self._gather(max(QUIET_SECONDS, took_seconds))
+            if self._may_untie:
+                self.schedule.untie(self._awaited_by_ties(self))
+                self._may_untie = False
             self._hurry.clear()
             self._takeable.clear()
             batch = self._take()
             self._notify_sender()
+            if not batch:
+                continue
             if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
@@ -283,7 +304,7 @@ class StoreQueue:
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
             await is_set_within(self._hurry, min(quiet_seconds, left))
-        if not self.schedule.takeable_count:  # it was put back meanwhile
+        if not self.schedule.takeable_count:  # only ties are to be checked
             return
         lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
@@ -319,6 +340,7 @@ class StoreQueue:
                 for item in items[items.index(lost[0]) :]:  # those before it may have gone in an earlier portion
                     item.submissions -= 1
                 self._upload_again(self, lost)
+                self.join_saves()
                 for item in lost:
                     if item.change is not None:  # its file is removed, and the removal may expect this content
                         item.change.content_discarded = True
