@@ -37,7 +37,7 @@ async def test_a_home_is_back_when_its_disk_is(nodes: tuple[str, ...], monkeypat
         await asyncio.Event().wait()
 
     side = SimpleNamespace(
-        fetcher=SimpleNamespace(absences=absences, connections=SimpleNamespace(get=dial)),
+        fetcher=SimpleNamespace(tracker=SimpleNamespace(absences=absences), connections=SimpleNamespace(get=dial)),
         provider=SimpleNamespace(ping=ping, is_far=lambda domain: False),
         coordinators=SimpleNamespace(located=lambda domain, node: node),
         peer_directory=SimpleNamespace(domains=lambda: [BOB], endpoints=lambda domain: []),

@@ -109,7 +109,7 @@ async def test_a_dead_holder_costs_a_moment(world: World) -> None:
     for index in range(1, 6):
         await source.fill(index, 0, 16, out)
         assert out == content[index * CHUNK : (index + 1) * CHUNK]
-    assert fetcher.bytes_by_member()["bob.media.collective"] == 5 * CHUNK
+    assert fetcher.served["bob.media.collective"] == 5 * CHUNK
     await fetcher.close()
 
 
@@ -129,7 +129,7 @@ async def test_a_silent_holder_is_overtaken(world: World) -> None:
     fetcher = world.fetcher()
     async with asyncio.timeout(20):
         assert await world.read_all(fetcher) == content
-    assert fetcher.bytes_by_member() == {"bob.media.collective": 2 * CHUNK}
+    assert fetcher.served == {"bob.media.collective": 2 * CHUNK}
     await fetcher.close()
 
 
@@ -147,7 +147,7 @@ async def test_a_silent_coordinator_does_not_hold_up_the_opening(world: World) -
 
 
 async def test_requests_to_a_silent_second_holder_do_not_pile_up(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("collective.transfer.content.download.MOST_ASKING", 4)
+    monkeypatch.setattr("collective.transfer.content.version_holders.MOST_ASKING", 4)
     await world.put(await world.node("alice"), os.urandom(30_000))
     await world.node("bob")
     world.silent.add("bob")
@@ -213,9 +213,9 @@ async def test_damage_is_reported_again_when_the_check_failed(world: World, monk
     source = await fetcher.open(world.reference())
     for check in (Mock(side_effect=Unreachable("the storage is closing")), store.check):
         monkeypatch.setattr(store, "check", check)
-        fetcher.backed_off.clear()
+        fetcher.tracker.backed_off.clear()
         await source.fill(0, 0, 1, memoryview(bytearray(30_000)))
-        await fetcher._checks.ended()
+        await fetcher.tracker._checks.ended()
     await fetcher.close()
     assert store.missing(b"", 10) == [id_]
 
@@ -397,7 +397,7 @@ async def test_readers_go_on_when_their_ticket_is_voided(world: World) -> None:
         parts = [memoryview(bytearray(CHUNK)) for _ in range(4)]
         await asyncio.gather(*(source.fill(index, 0, CHUNK // 65_536, out) for index, out in enumerate(parts)))
         assert b"".join(parts) == content
-    assert not fetcher.backed_off
+    assert not fetcher.tracker.backed_off
     await fetcher.close()
 
 

@@ -36,11 +36,11 @@ def read_seconds(sends_until: float, *, is_far: bool = True, round_trip_seconds:
             await asyncio.sleep(ANSWER_SECONDS if holder.domain == "alice" else 0)
 
         pool = Mock(quiet_seconds=quiet_seconds, opened=lambda _: Mock(round_trip_seconds=round_trip_seconds))
-        fetcher = Mock(clock=Mock(monotonic=now), connections=pool, speeds=Mock(fastest_first=list))
-        fetcher.rate_of.return_value = LineRate() if is_far else None
-        holders = [Holder(name, b"", b"", Mock(), pool, fetcher.clock) for name in ("alice", "carol")]
+        tracker = Mock(clock=Mock(monotonic=now), connections=pool, speeds=Mock(fastest_first=list))
+        tracker.rate_of.return_value = LineRate() if is_far else None
+        holders = [Holder(name, b"", b"", Mock(), pool, tracker.clock) for name in ("alice", "carol")]
         holders[0].expect_round_trip()
-        assert await HedgedRequest(fetcher, Mock(all=holders.copy), None).run(ask, AsyncMock()) is None
+        assert await HedgedRequest(tracker, Mock(all=holders.copy), None).run(ask, AsyncMock()) is None
         return now() - began
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:

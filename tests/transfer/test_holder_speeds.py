@@ -124,14 +124,14 @@ async def test_when_a_late_distant_holder_is_overtaken(
         if next(looks) == 10:
             answers.set()
         if alice_is.startswith("answering later reads"):
-            rate, later = fetcher.rates[alice.domain], fetcher.clock.monotonic() + 10
+            rate, later = fetcher.tracker.rates[alice.domain], fetcher.clock.monotonic() + 10
             rate.answered(rate.asked(later), 1, later + 5 * alice_is.endswith("slowly"))
         if alice_is == "backed off by another read":
-            fetcher.back_off(Mock(domain=alice.domain), "it is silent")
+            fetcher.tracker.back_off(Mock(domain=alice.domain), "it is silent")
         if alice_is == "sending tickets" and peer == alice.location.address:
             return 1
         if alice_is == "slower":
-            fetcher.speeds._speeds = {alice.domain: 1, bob.domain: 2}
+            fetcher.tracker.speeds._speeds = {alice.domain: 1, bob.domain: 2}
         return 1 if alice_is == "silent" else 0
 
     async def read(holder: Holder, *place, **options):

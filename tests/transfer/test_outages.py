@@ -201,7 +201,7 @@ async def test_a_file_that_was_never_read_counts_from_when_its_home_went_away(wo
     await world.put(node, os.urandom(70_001))
     world.open = AsyncMock(side_effect=Unreachable("away"))  # type: ignore[method-assign]
     fetcher, clock = world.fetcher(), ManualClock()
-    fetcher.absences = Absences(clock)
+    fetcher.tracker.absences = Absences(clock)
     for seconds in (0, 200, 400):
         with pytest.raises(Unreachable) as caught:
             await world.read_all(fetcher)
@@ -278,7 +278,7 @@ async def test_a_refused_ticket_does_not_make_a_file_damaged(
     stored = await world.put(await world.node("alice"), content)
     pages = {stored.layout.pages[0]: stored.pages[0], stored.layout.key_pages[0]: stored.key_pages[0]}
     fetcher = world.fetcher()
-    fetcher.clock = clock = ManualClock(CLOCK.wall())
+    fetcher.tracker.clock = clock = ManualClock(CLOCK.wall())
     source = await fetcher.open(world.reference(), for_bytes=is_renewal)
     clock.advance(TICKET_SECONDS * is_renewal)
     monkeypatch.setattr(world, "page", pages.get)

@@ -141,5 +141,5 @@ async def test_a_short_read_does_not_wait_for_a_hung_disk(world, node, fetcher, 
     await source.chunks(0)
     monkeypatch.setattr(own_disk, "read_run", lambda *run, hashes: answers.wait(30))
     assert await source.read_short(0, 1, memoryview(bytearray(SEGMENT_BYTES))) is False
-    assert node.domain in fetcher.backed_off
+    assert node.domain in fetcher.tracker.backed_off
     answers.set()

@@ -146,7 +146,7 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
         return opened
 
     fetcher = world.fetcher()
-    fetcher.provider = SimpleNamespace(open=beginning, is_far=lambda domain: True, read_segments=pytest.fail)
+    fetcher.tracker.provider = SimpleNamespace(open=beginning, is_far=lambda domain: True, read_segments=pytest.fail)
     source = await fetcher.open(world.reference())
     at_hand = source.at_hand_bytes
     assert at_hand == min(size_bytes, 2 * SEGMENT_BYTES)
@@ -174,7 +174,7 @@ async def test_a_node_that_answers_is_not_asked_again_through_its_coordinator(wo
         return opened
 
     fetcher = world.fetcher()
-    fetcher.provider = SimpleNamespace(open=plainly, is_far=lambda domain: False, read_segments=pytest.fail)
+    fetcher.tracker.provider = SimpleNamespace(open=plainly, is_far=lambda domain: False, read_segments=pytest.fail)
     with pytest.raises(Corrupt, match="no such chunk"):
         await world.read_all(fetcher)
     assert world.streamed == 0

@@ -91,7 +91,7 @@ async def test_a_prefetched_ticket_does_not_put_a_failed_holder_first(world: Wor
     alice, bob = await world.node("alice"), await world.node("bob")
     await world.put(alice, os.urandom(SEGMENT_BYTES))
     fetcher, world.ahead = world.fetcher(), {"alice"}
-    fetcher.backed_off[alice.domain] = math.inf
+    fetcher.tracker.backed_off[alice.domain] = math.inf
     source = fetcher.open_at_once(world.reference())
     assert source._holders.best().domain == bob.domain
     await fetcher.close()
@@ -151,7 +151,7 @@ async def test_a_silent_holder_is_given_up(world: World) -> None:
     answer.set()
     await source.fill(0, 3, 1, out)
     assert out == content[3 * SEGMENT_BYTES : 4 * SEGMENT_BYTES]
-    assert source._fetcher.bytes_by_member()["bob.media.collective"] == SEGMENT_BYTES
+    assert source._fetcher.served["bob.media.collective"] == SEGMENT_BYTES
     await close(source)
 
 
@@ -200,7 +200,7 @@ async def test_an_answer_that_waits_behind_other_bytes_is_waited_for(
     answer.set()
     assert await arriving
     assert out == content[3 * SEGMENT_BYTES : 4 * SEGMENT_BYTES]
-    assert not source._fetcher.backed_off
+    assert not source._fetcher.tracker.backed_off
     await close(source)
 
 

@@ -9,8 +9,7 @@ from unittest.mock import Mock
 from support.clocks import ManualClock
 
 from collective.core.errors import Unreachable
-from collective.transfer.content.download import Fetcher
-from collective.transfer.content.version_holders import ORDER_SECONDS, VersionHolders
+from collective.transfer.content.version_holders import ORDER_SECONDS, HolderTracker, VersionHolders
 
 
 def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None:
@@ -24,7 +23,9 @@ def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None
 
     reader, clock = SimpleNamespace(holders=holders, partial_holders=lambda *version: []), ManualClock()
     reference, anything = SimpleNamespace(store_id=b"store", version_id=b"version"), Mock()
-    one = VersionHolders(cast(Any, reference), Fetcher(cast(Any, reader), anything, anything, "alice", clock, anything))
+    one = VersionHolders(
+        cast(Any, reference), cast(Any, reader), HolderTracker(anything, anything, "alice", clock, anything)
+    )
     best = one.best()
     assert best is not None
     is_broken = True

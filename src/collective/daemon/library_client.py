@@ -104,7 +104,7 @@ async def stay_connected(side: ReadSide) -> None:
         return True
 
     async def greet(domain: str) -> None:
-        absences = side.fetcher.absences
+        absences = side.fetcher.tracker.absences
         with contextlib.suppress(CollectiveError):
             addresses = [endpoint.lane for endpoint in side.peer_directory.endpoints(domain) if endpoint.lane]
             await connects(control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses))

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import mmap
-from collections import Counter, deque
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -34,19 +34,17 @@ from collective.core.layout import (
 )
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.core.tasks import Tasks, end_all, finish_in_thread
-from collective.transfer.content.absences import Absences
+from collective.core.tasks import finish_in_thread
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
 from collective.transfer.content.hedging import SILENT, HedgedRequest
 from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, VersionFacts
-from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.short_reads import ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import TicketAhead
-from collective.transfer.content.version_holders import VersionHolders
+from collective.transfer.content.version_holders import BACK_OFF_SECONDS, HolderTracker, VersionHolders
 from collective.transfer.content.version_pages import KnownChunk, VersionPages
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
@@ -55,9 +53,6 @@ PROBED_SHARE = 0.9  # of a file's length: before the cached end of a film
 SILENT_SECONDS = 0.9  # a probe that is unanswered for so long is not repeated for the holders' other files
 STALLED_SECONDS = 2.5  # then probes count a read as failed; at a home without power it times out much later
 MOST_FAILURES = 1024  # that probes remember: more than there are players
-MOST_ASKING = 256  # requests for tickets: a holder that is slower than the first falls behind
-CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
-BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
 ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
@@ -84,70 +79,20 @@ class Fetcher:
     own_domain: str
     clock: Clock
     observer: Observer
-    served: Counter[str] = field(default_factory=Counter)  # plain bytes by member
-    backed_off: dict[str, float] = field(default_factory=dict)  # member -> monotonic time until
-    rates: dict[str, LineRate] = field(default_factory=dict)  # by member, of those that are far
-    memory: BufferPool = field(default_factory=lambda: BufferPool(SPARE_BYTES))
     disks: DiskReader | None = None  # of this home's nodes, where they are on this machine
     on_read: Callable[[bytes], None] = lambda version_id: None  # called whenever a good part of one was read
     cache: DiskCache | None = None
     catch_up_seconds: float = 0.0  # how long `wait_for_holder` goes on, for all versions together
-    first_refused_at: float = float("inf")  # monotonic
 
     def __post_init__(self) -> None:
-        self.absences = Absences(self.clock)
-        self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes, self.end_back_off)
+        self.tracker = HolderTracker(self.provider, self.connections, self.own_domain, self.clock, self.observer)
+        self.served = Counter[str]()  # plain bytes by member
+        self.memory = BufferPool(SPARE_BYTES)
+        self.first_refused_at = float("inf")  # monotonic
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
-        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason=SILENT))
-        self._asking: deque[asyncio.Task[None]] = deque()
-        self._checks = Tasks()
+        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.tracker.back_off, reason=SILENT))
         self.failed_at = BoundedMap[bytes, tuple[int, int, int]](MOST_FAILURES)  # version -> chunk, segment, bytes
         self._silent = BoundedMap[frozenset[str], float](MOST_FAILURES)  # holders -> monotonic time until
-
-    def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        """Run a request for a ticket. The reader goes on as soon as any holder has answered."""
-        if len(self._asking) >= MOST_ASKING:
-            self._asking.popleft().cancel()
-        self._asking.append(asyncio.create_task(asking))
-        return self._asking[-1]
-
-    def _report_damage(self, holder: Holder, chunk: KnownChunk) -> None:
-        """Have the holder check a chunk that did not verify, in the background: it replaces a broken one. Once, unless
-        the call fails or the chunk was broken."""
-
-        async def check() -> None:
-            try:
-                await holder.check(chunk.id, chunk.page_index, chunk.page)
-            except CollectiveError as error:
-                holder.reported.discard(chunk.id)
-                self.observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)
-
-        if chunk.id not in holder.reported:
-            holder.reported.add(chunk.id)
-            self._checks.start(check())
-
-    def back_off(self, holder: Holder, reason: str) -> None:
-        """Ask this member last for a while, because of `reason`."""
-        self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
-        self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
-
-    def end_back_off(self, domain: str) -> None:
-        """This member has proved faster than the one that was asked instead."""
-        self.backed_off.pop(domain, None)
-
-    def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None = None) -> None:
-        """A call to a holder failed, or its bytes of `chunk` did not verify."""
-        self.absences.failed(holder.domain, error)
-        self.back_off(holder, error.message)
-        if chunk is not None and isinstance(error, Corrupt):
-            self._report_damage(holder, chunk)
-
-    def rate_of(self, domain: str) -> LineRate | None:
-        """What the line to this member carries, if it is far. A near one that is slow has a busy processor or disk."""
-        if domain == self.own_domain or not self.provider.is_far(domain):
-            self.rates.pop(domain, None)
-            return None
-        return self.rates.setdefault(domain, LineRate())
 
     def bytes_by_member(self) -> dict[str, int]:
         """Plain bytes read so far, by the member that served them."""
@@ -167,6 +112,31 @@ class Fetcher:
             await source.prepare()
         return source
 
+    def open_at_once(self, reference: VersionReference) -> VersionSource | None:
+        """As `open`, without waiting, where the ticket was fetched ahead; else None, and `open` tells why."""
+        if (key := self.reader.store_key(reference.key_name)) is None:
+            return None
+        if self.has_cached(reference):
+            return VersionSource(self, reference, key)
+        if (ahead := self.provider.take_ahead(reference.version_id)) is None:
+            return None
+        source = VersionSource(self, reference, key)
+        source.prepare_with(ahead)
+        return source
+
+    def has_cached(self, reference: VersionReference) -> bool:
+        """Whether the disk cache is known to have a part of it: then holders are asked when the rest is wanted."""
+        return self.cache is not None and self.cache.has(reference.key_pages[0])
+
+    async def close(self) -> None:
+        await self.tracker.close()
+        self.short_reads.close()
+        if self.own_disk is not None:
+            self.own_disk.close()
+        await self.connections.close()
+
+    # ------------------------------------------------------------ for a merged mount, which chooses among versions
+
     async def probe(self, reference: VersionReference) -> None:
         """Check that a version can be played now. Raises: as `open` and `VersionSource.fill`."""
         holders = frozenset(self.reader.holders(reference.store_id, reference.version_id))
@@ -184,22 +154,6 @@ class Fetcher:
         """Whether a read of it has failed or stalls, and no probe or retry has succeeded since."""
         return reference.version_id in self.failed_at
 
-    def open_at_once(self, reference: VersionReference) -> VersionSource | None:
-        """As `open`, without waiting, where the ticket was fetched ahead; else None, and `open` tells why."""
-        if (key := self.reader.store_key(reference.key_name)) is None:
-            return None
-        if self.has_cached(reference):
-            return VersionSource(self, reference, key)
-        if (ahead := self.provider.take_ahead(reference.version_id)) is None:
-            return None
-        source = VersionSource(self, reference, key)
-        source.prepare_with(ahead)
-        return source
-
-    def has_cached(self, reference: VersionReference) -> bool:
-        """Whether the disk cache is known to have a part of it: then holders are asked when the rest is wanted."""
-        return self.cache is not None and self.cache.has(reference.key_pages[0])
-
     async def cache_rank(self, reference: VersionReference) -> int:
         """How much of it the disk cache has: 0 nothing, 1 a part, 2 also the segment that `probe` reads."""
         if self.cache is not None and await self.cache.pages(reference.key_pages[0]):
@@ -208,28 +162,19 @@ class Fetcher:
                 return 2
         return int(self.has_cached(reference))
 
-    async def close(self) -> None:
-        await self._checks.ended(CHECK_SECONDS)
-        await self._checks.cancel()
-        await self.speeds.tasks.cancel()
-        await end_all([*self._asking])
-        self.short_reads.close()
-        if self.own_disk is not None:
-            self.own_disk.close()
-        await self.connections.close()
-
 
 class VersionSource:
     """One version, read from its holders. `mount.library_interface.Source` describes what mounts use of it."""
 
     def __init__(self, fetcher: Fetcher, reference: VersionReference, store_key: bytes) -> None:
         self._fetcher = fetcher
+        self._tracker = fetcher.tracker
         self._reference = reference
         self._layout = fetcher.reader.layout(reference.store_id, reference.version_id)
         is_intact = compute_layout_hash(self._layout) == self._layout.layout_hash
         if not is_intact or self._layout.size_bytes != reference.size_bytes:
             raise Corrupt("the version's layout is not the one its name leads to")
-        self._holders = VersionHolders(reference, fetcher)
+        self._holders = VersionHolders(reference, fetcher.reader, fetcher.tracker)
         self._pages = VersionPages(reference, store_key, self._layout)
         self.layout = self._pages.shape
         self._cached: CachedVersion | None = None
@@ -258,13 +203,13 @@ class VersionSource:
         if len(holders) == 1:
             await best
             return
-        tasks = [*map(self._fetcher.ask_in_background, (best, self._get_ready(holders[1], with_content=False)))]
+        tasks = [*map(self._tracker.ask_in_background, (best, self._get_ready(holders[1], with_content=False)))]
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        if not with_content or tasks[0].done() or (rate := self._fetcher.rate_of(holders[0].domain)) is None:
+        if not with_content or tasks[0].done() or (rate := self._tracker.rate_of(holders[0].domain)) is None:
             return
         # a bare ticket is quicker, and the reader would ask again for the bytes that are on their way with the other
-        request = HedgedRequest(self._fetcher, self._holders, self._pages.chunk(0))
+        request = HedgedRequest(self._tracker, self._holders, self._pages.chunk(0))
         if await request.wait({tasks[0]: holders[0]}, holders[1]) is None:
             self._note_wait(holders[0], rate, began, self._pages.chunk(0))
 
@@ -293,9 +238,9 @@ class VersionSource:
         try:
             opened = await holder.ready(with_content=with_content)
         except CollectiveError as error:
-            self._fetcher.failed(holder, error)
+            self._tracker.failed(holder, error)
         else:
-            if self._fetcher.rate_of(holder.domain):  # before the first bytes are asked for
+            if self._tracker.rate_of(holder.domain):  # before the first bytes are asked for
                 holder.expect_round_trip()
             self._learn(holder.domain, opened, opened.sealed)
             opened.sealed = b""
@@ -337,7 +282,7 @@ class VersionSource:
                 )
                 self._pages.take(index, public, encrypted)
             except CollectiveError as error:
-                self._fetcher.failed(holder, error)
+                self._tracker.failed(holder, error)
                 reasons.append(f"{holder.domain}: {error.message}")
             else:
                 if self._cached is not None:
@@ -355,13 +300,13 @@ class VersionSource:
 
     @property
     def distant_home(self) -> str | None:
-        holder = self._holders.best() if self._fetcher.rates else None
-        return holder.domain if holder is not None and holder.domain in self._fetcher.rates else None
+        holder = self._holders.best() if self._tracker.rates else None
+        return holder.domain if holder is not None and holder.domain in self._tracker.rates else None
 
     @property
     def ahead_bytes(self) -> int:
         home = self.distant_home
-        return NEAR_BYTES if home is None else self._fetcher.rates[home].ahead_bytes
+        return NEAR_BYTES if home is None else self._tracker.rates[home].ahead_bytes
 
     @property
     def first_ahead_bytes(self) -> int:
@@ -380,7 +325,7 @@ class VersionSource:
         try:
             chunk.decrypt(hashes, 0, encrypted, out)
         except Corrupt as error:
-            self._fetcher.failed(self._holders.of(domain), error, chunk)
+            self._tracker.failed(self._holders.of(domain), error, chunk)
             return False
         if self._cached is not None:
             self._cached.keep(chunk, 0, encrypted)
@@ -417,7 +362,7 @@ class VersionSource:
             return asyncio.create_task(self._read_own_disk(own_disk, holder, chunk, first, out))
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
-        if done is not None and (rate := self._fetcher.rates.get(holder.domain)) is not None:
+        if done is not None and (rate := self._tracker.rates.get(holder.domain)) is not None:
             began = self._fetcher.clock.monotonic()
             done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
         return done
@@ -435,7 +380,7 @@ class VersionSource:
             if found is not None:
                 await self._accept(_Answer(holder.domain, *found), buffer, chunk, first, out)
         except TimeoutError:
-            self._fetcher.back_off(holder, SILENT)
+            self._tracker.back_off(holder, SILENT)
             return False
         except CollectiveError:
             return False
@@ -444,7 +389,7 @@ class VersionSource:
     def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk | None) -> None:
         """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""
         if rate.is_queued(self._fetcher.clock.monotonic() - began):
-            self._fetcher.speeds.waited(holder.domain, began, self._holders.other_whole_copies, chunk)
+            self._tracker.speeds.waited(holder.domain, began, self._holders.other_whole_copies, chunk)
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
@@ -506,7 +451,7 @@ class VersionSource:
             await self._from_holders(chunk, first, out)
 
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
-        failures = await HedgedRequest(self._fetcher, self._holders, chunk).run(
+        failures = await HedgedRequest(self._tracker, self._holders, chunk).run(
             partial(self._read, chunk, first, len(out)), lambda read: self._accept(*read, chunk, first, out)
         )
         if failures is not None:
@@ -531,7 +476,7 @@ class VersionSource:
 
     def _away_seconds(self, reasons: list[str]) -> float:
         """For how long the holders have been away that failed for these reasons."""
-        return self._fetcher.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
+        return self._tracker.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
 
     def _may_read(self) -> bool:
         return self._fetcher.reader.may_read_here(self._reference.store_id, self._fetcher.clock.wall())
@@ -550,7 +495,7 @@ class VersionSource:
         memory = memoryview(buffer)
 
         async def ask() -> tuple[bytes, memoryview]:
-            rate = fetcher.rate_of(holder.domain)
+            rate = self._tracker.rate_of(holder.domain)
             question = None if rate is None else rate.asked(fetcher.clock.monotonic())
             place = chunk.id, chunk.page_index, chunk.page, first, count
             if await holder.read(*place, memory[:size_bytes], hashes=with_hashes) != (list_bytes, size_bytes):
@@ -581,7 +526,7 @@ class VersionSource:
             else:  # both buffers are others' once this call was cancelled
                 await finish_in_thread(partial(chunk.decrypt, hashes, first, encrypted, out))
             self._count(domain, len(out))
-            self._fetcher.absences.answered(domain)
+            self._tracker.absences.answered(domain)
             if self._cached is not None and domain != self._fetcher.own_domain:
                 is_kept = True
                 self._cached.keep(chunk, first, encrypted, give_back)

@@ -20,7 +20,7 @@ from typing import TypeVar
 from collective.core.errors import CollectiveError
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
 from collective.transfer.content.short_reads import LOOK_SECONDS
-from collective.transfer.content.version_holders import FetcherParts, VersionHolders
+from collective.transfer.content.version_holders import HolderTracker, VersionHolders
 from collective.transfer.content.version_pages import KnownChunk
 
 QUIET_SECONDS = 0.7  # TCP sends a lost packet again sooner, also through a router's full buffer
@@ -32,7 +32,7 @@ Answer = TypeVar("Answer")
 class HedgedRequest:
     """One request to the holders of a version; `chunk` is what it asks for, if that is known."""
 
-    fetcher: FetcherParts
+    tracker: HolderTracker
     holders: VersionHolders
     chunk: KnownChunk | None
 
@@ -51,7 +51,7 @@ class HedgedRequest:
                 await accept(await answer)
             except CollectiveError as error:
                 failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
-                self.fetcher.failed(holder, error, self.chunk)
+                self.tracker.failed(holder, error, self.chunk)
                 return False
             return True
 
@@ -66,11 +66,11 @@ class HedgedRequest:
                 if reason in (SILENT, STUCK):
                     hedged.update(running.values())
                     for holder in running.values():
-                        self.fetcher.back_off(holder, reason)
+                        self.tracker.back_off(holder, reason)
                 for task in [task for task in running if task.done()]:
                     if await succeeds(holder := running.pop(task), task):
                         if holder in hedged and running:  # the other one may be far slower
-                            self.fetcher.end_back_off(holder.domain)
+                            self.tracker.end_back_off(holder.domain)
                         return None
         finally:
             for task in running:
@@ -80,7 +80,7 @@ class HedgedRequest:
     async def wait(self, running: dict[asyncio.Task[Answer], Holder], other: Holder | None) -> str | None:
         """None as soon as a call has ended; else why it is time to ask the `other` too."""
         *_, last = running.values()
-        asked_at = self.fetcher.clock.monotonic()
+        asked_at = self.tracker.clock.monotonic()
         seconds = max(holder.patience_seconds for holder in running.values()) if other else None
         while not (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
             if other and (reason := self._reason_to_hedge(last, asked_at, other)):
@@ -89,8 +89,8 @@ class HedgedRequest:
         return None
 
     def _reason_to_hedge(self, late: Holder, asked_at: float, other: Holder) -> str | None:
-        rate, speeds = self.fetcher.rate_of(late.domain), self.fetcher.speeds
-        if rate is None or self.fetcher.connections.quiet_seconds(late.sender) > QUIET_SECONDS:
+        rate, speeds = self.tracker.rate_of(late.domain), self.tracker.speeds
+        if rate is None or self.tracker.connections.quiet_seconds(late.sender) > QUIET_SECONDS:
             return SILENT
         if rate.is_overtaken(asked_at + HEDGE_MOST_SECONDS):
             return STUCK

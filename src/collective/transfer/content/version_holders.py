@@ -1,13 +1,19 @@
-"""The members that hold one version, in the order in which a reader asks them."""
+"""Orders the members that hold a version by how they have behaved."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from typing import Protocol
+from collections import deque
+from collections.abc import Coroutine
+from dataclasses import dataclass
 
 from collective.catalog import VersionReference
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Corrupt
+from collective.core.observe import Observer
+from collective.core.tasks import Tasks, end_all
+from collective.transfer.content.absences import Absences
 from collective.transfer.content.holder import Holder, VersionFacts
 from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
@@ -16,35 +22,83 @@ from collective.transfer.content.version_pages import KnownChunk
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
+BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
+MOST_ASKING = 256  # requests for tickets: a holder that is slower than the first falls behind
+CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
 
 
-class FetcherParts(Protocol):
-    """What the versions of one process share: see `download.Fetcher`."""
+@dataclass
+class HolderTracker:
+    """How the members have behaved towards one process, whichever version it read, and its background calls to them."""
 
-    reader: VersionFacts
     provider: RpcTicketProvider
     connections: ConnectionPool
     own_domain: str
     clock: Clock
-    backed_off: dict[str, float]
-    speeds: HolderSpeeds
+    observer: Observer
 
-    def rate_of(self, domain: str) -> LineRate | None: ...
+    def __post_init__(self) -> None:
+        self.backed_off: dict[str, float] = {}  # member -> monotonic time until
+        self.rates: dict[str, LineRate] = {}  # by member, of those that are far
+        self.absences = Absences(self.clock)
+        self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes, self.end_back_off)
+        self._asking: deque[asyncio.Task[None]] = deque()
+        self._checks = Tasks()
 
-    def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None) -> None: ...
+    def back_off(self, holder: Holder, reason: str) -> None:
+        """Ask this member last for a while, because of `reason`."""
+        self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
+        self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
 
-    def back_off(self, holder: Holder, reason: str) -> None: ...
+    def end_back_off(self, domain: str) -> None:
+        """This member has proved faster than the one that was asked instead."""
+        self.backed_off.pop(domain, None)
 
-    def end_back_off(self, domain: str) -> None: ...
+    def failed(self, holder: Holder, error: CollectiveError, chunk: KnownChunk | None = None) -> None:
+        """A call to a holder failed, or its bytes of `chunk` did not verify."""
+        self.absences.failed(holder.domain, error)
+        self.back_off(holder, error.message)
+        if chunk is not None and isinstance(error, Corrupt) and chunk.id not in holder.reported:
+            holder.reported.add(chunk.id)
+            self._checks.start(self._report_damage(holder, chunk))
+
+    async def _report_damage(self, holder: Holder, chunk: KnownChunk) -> None:
+        """Have the holder check a chunk: it replaces a broken one. Then, or if the call fails, it may be asked anew."""
+        try:
+            await holder.check(chunk.id, chunk.page_index, chunk.page)
+        except CollectiveError as error:
+            holder.reported.discard(chunk.id)
+            self.observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)
+
+    def rate_of(self, domain: str) -> LineRate | None:
+        """What the line to this member carries, if it is far. A near one that is slow has a busy processor or disk."""
+        if domain == self.own_domain or not self.provider.is_far(domain):
+            self.rates.pop(domain, None)
+            return None
+        return self.rates.setdefault(domain, LineRate())
+
+    def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Run a request for a ticket. The reader goes on as soon as any holder has answered."""
+        if len(self._asking) >= MOST_ASKING:
+            self._asking.popleft().cancel()
+        self._asking.append(asyncio.create_task(asking))
+        return self._asking[-1]
+
+    async def close(self) -> None:
+        await self._checks.ended(CHECK_SECONDS)
+        await self._checks.cancel()
+        await self.speeds.tasks.cancel()
+        await end_all([*self._asking])
 
 
 class VersionHolders:
     """Whole copies come first; among them those that have not failed lately: this home, then the fastest."""
 
-    def __init__(self, reference: VersionReference, fetcher: FetcherParts) -> None:
+    def __init__(self, reference: VersionReference, reader: VersionFacts, tracker: HolderTracker) -> None:
         self._version = reference.store_id, reference.version_id
-        self._fetcher = fetcher
+        self._reader = reader
+        self._tracker = tracker
         self._known: dict[str, Holder] = {}
         self._prefetched: dict[str, control_pb2.OpenVersionReply] = {}  # tickets of members that are not in `_known`
         self._best = ""
@@ -52,14 +106,14 @@ class VersionHolders:
 
     def all(self) -> list[Holder]:
         """The best first. Looked up each time, since copies come and go."""
-        now = self._fetcher.clock.monotonic()
-        whole = self._fetcher.speeds.fastest_first(self._fetcher.reader.holders(*self._version))
+        now = self._tracker.clock.monotonic()
+        whole = self._tracker.speeds.fastest_first(self._reader.holders(*self._version))
         ordered = sorted(
-            map(self.of, (*whole, *self._fetcher.reader.partial_holders(*self._version))),
+            map(self.of, (*whole, *self._reader.partial_holders(*self._version))),
             key=lambda holder: (
                 holder.domain not in whole,
-                self._fetcher.backed_off.get(holder.domain, 0.0) > now,
-                holder.domain != self._fetcher.own_domain,
+                self._tracker.backed_off.get(holder.domain, 0.0) > now,
+                holder.domain != self._tracker.own_domain,
             ),
         )
         self._ordered_at, self._best = now, ordered[0].domain if ordered else ""
@@ -67,13 +121,13 @@ class VersionHolders:
 
     def other_whole_copies(self) -> list[Holder]:
         """Other homes with a whole copy."""
-        whole = self._fetcher.reader.holders(*self._version)
-        return [self.of(domain) for domain in whole if domain != self._fetcher.own_domain]
+        whole = self._reader.holders(*self._version)
+        return [self.of(domain) for domain in whole if domain != self._tracker.own_domain]
 
     def best(self) -> Holder | None:
         """For short reads and what is fetched ahead: the best one, looked up now and then. While the database cannot be
         read it stays the same."""
-        if (now := self._fetcher.clock.monotonic()) - self._ordered_at > ORDER_SECONDS:
+        if (now := self._tracker.clock.monotonic()) - self._ordered_at > ORDER_SECONDS:
             self._ordered_at = now
             with contextlib.suppress(CollectiveError):
                 self.all()
@@ -82,8 +136,8 @@ class VersionHolders:
     def of(self, domain: str) -> Holder:
         """That member, as this reader knows it."""
         if domain not in self._known:
-            fetcher = self._fetcher
-            self._known[domain] = Holder(domain, *self._version, fetcher.provider, fetcher.connections, fetcher.clock)
+            tracker = self._tracker
+            self._known[domain] = Holder(domain, *self._version, tracker.provider, tracker.connections, tracker.clock)
             if domain in self._prefetched:
                 self._known[domain].use(self._prefetched.pop(domain))
         return self._known[domain]
@@ -92,8 +146,8 @@ class VersionHolders:
         """Take the issuer of a prefetched ticket for the best, unless it failed lately. Its `Holder` is made when it is
         needed: of most files no more is read than came with the ticket."""
         self._prefetched[domain] = ticket
-        now = self._fetcher.clock.monotonic()
-        if self._fetcher.backed_off.get(domain, 0.0) <= now:
+        now = self._tracker.clock.monotonic()
+        if self._tracker.backed_off.get(domain, 0.0) <= now:
             self._ordered_at, self._best = now, domain
 
     def domains(self) -> list[str]:
