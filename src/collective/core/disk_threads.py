@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -23,23 +24,30 @@ class DiskThreads:
     def __init__(self, count: int) -> None:
         self._count = count
         self._started = 0
-        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]()
+        self._numbers = itertools.count()
+        self._calls: dict[int, tuple[Future[Any], Callable[[], Any]]] = {}  # by number, until done or cancelled
+        self._queue = SimpleQueue[int | None]()
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
+        """A call that is cancelled before it runs frees its buffers at once, even if all threads hang."""
         if self._started < self._count:
             threading.Thread(target=self._serve, name="disk", daemon=True).start()
             self._started += 1
-        self._calls.put((future := Future[T](), work))
+        number, future = next(self._numbers), Future[T]()
+        self._calls[number] = future, work
+        future.add_done_callback(lambda _: self._calls.pop(number))
+        self._queue.put(number)
         return future
 
     def close(self) -> None:
         """Have the threads end after the calls that were submitted; does not wait."""
         for _ in range(self._count):
-            self._calls.put(None)
+            self._queue.put(None)
 
     def _serve(self) -> None:
-        for future, work in iter(self._calls.get, None):
-            if future.set_running_or_notify_cancel():
+        for number in iter(self._queue.get, None):
+            future, work = self._calls.get(number, (None, None))
+            if future and work and future.set_running_or_notify_cancel():
                 try:
                     future.set_result(work())
                 except Exception as error:
