@@ -69,6 +69,12 @@ async def test_readers_follow_the_fastest_as_lines_change() -> None:
     assert await lines.read(PROBE_AGAIN_SECONDS) == "carol"
 
 
+async def test_the_faster_copy_is_next_while_the_writer_is_off() -> None:
+    lines = Lines(carol=5, dave=50)
+    await lines.read(5)
+    assert lines.speeds.fastest_first(["alice", "carol", "dave"]) == ["alice", "dave", "carol"]
+
+
 async def test_a_holder_is_read_again_soon_after_a_dip() -> None:
     lines = Lines(alice=20, carol=2)
     await lines.read(20)

@@ -64,10 +64,11 @@ class HolderSpeeds:
         self.tasks = Tasks()
 
     def fastest_first(self, domains: Sequence[str]) -> Sequence[str]:
-        """The order stays as long as the first one has kept no reader waiting."""
-        if not domains or domains[0] not in self._speeds:
-            return domains
-        return sorted(domains, key=lambda domain: -self._speeds.get(domain, 0.0))
+        """Leading members that have kept no reader waiting stay in front: they are fast enough, or away."""
+        for at, domain in enumerate(domains):
+            if domain in self._speeds:
+                return [*domains[:at], *sorted(domains[at:], key=lambda one: -self._speeds.get(one, 0.0))]
+        return domains
 
     def waited(
         self, domain: str, since: float, holders: Callable[[], Iterable[Holder]], chunk: KnownChunk | None
