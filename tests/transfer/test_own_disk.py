@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from simulation.loop import VirtualLoop
 from support.clocks import ManualClock
 from support.nodes import CHUNK
 
@@ -62,6 +64,10 @@ async def test_the_node_is_asked_where_its_folder_cannot_be_read(world, node, fe
     note_disk(HomeFolder(tmp_path), node.name, tmp_path / "elsewhere")
     assert await world.read_all(fetcher) == CONTENT
     assert node.service.served_bytes >= len(CONTENT)
+    source, out = await fetcher.open(world.reference()), memoryview(bytearray(SEGMENT_BYTES))
+    await source.fill(0, 0, 1, out)
+    assert await source.read_short(0, 1, out)
+    assert out == CONTENT[SEGMENT_BYTES : 2 * SEGMENT_BYTES]
 
 
 async def test_of_several_disks_only_the_one_with_the_version_is_touched(world, node, fetcher, tmp_path, monkeypatch):
@@ -143,3 +149,17 @@ async def test_a_short_read_does_not_wait_for_a_hung_disk(world, node, fetcher, 
     assert await source.read_short(0, 1, memoryview(bytearray(SEGMENT_BYTES))) is False
     assert node.domain in fetcher.tracker.backed_off
     answers.set()
+
+
+@pytest.mark.parametrize(("seconds", "given_up"), [((0.2, 1.0, 2.0), [False, False, True]), ((1.0,), [True])])
+def test_a_short_read_waits_longer_for_a_disk_that_answers_others(seconds, given_up):
+    disk, holder = OwnDisk(DiskReader(list, str), ManualClock()), Mock(node_name="node-01", patience_seconds=0.3)
+    delays = iter(seconds)
+    disk._read = lambda *run, hashes: asyncio.sleep(next(delays))  # in virtual time
+
+    async def read():
+        reads = [disk.read_short(holder, WANTED, memoryview(b""), hashes=False) for _ in seconds]
+        return await asyncio.gather(*reads, return_exceptions=True)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert [isinstance(result, TimeoutError) for result in runner.run(read())] == given_up

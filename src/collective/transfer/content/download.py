@@ -360,6 +360,9 @@ class VersionSource:
         own_disk = self._fetcher.own_disk if holder.domain == self._fetcher.own_domain else None
         if own_disk is not None and own_disk.is_here(holder.node_name):
             return asyncio.create_task(self._read_own_disk(own_disk, holder, chunk, first, out))
+        return self._ask_node(holder, chunk, first, out)
+
+    def _ask_node(self, holder: Holder, chunk: KnownChunk, first: int, out: memoryview) -> asyncio.Future[bool] | None:
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
         if done is not None and (rate := self._tracker.rates.get(holder.domain)) is not None:
@@ -372,19 +375,20 @@ class VersionSource:
     ) -> bool:
         """A short read, with the results of `short_reads`."""
         run = chunk.id, encrypted_size(chunk.size_bytes), first, segment_count(len(out))
-        buffer = self._fetcher.memory.take(encrypted_size(len(out)))  # after a timeout it stays with the disk's thread
+        buffer = self._fetcher.memory.take(encrypted_size(len(out)))
         try:
             self._check_right()
-            async with asyncio.timeout(holder.patience_seconds):
-                found = await own_disk.read_of(holder.node_name, run, memoryview(buffer), hashes=not chunk.hashes)
-            if found is not None:
+            if found := await own_disk.read_short(holder, run, memoryview(buffer), hashes=not chunk.hashes):
                 await self._accept(_Answer(holder.domain, *found), buffer, chunk, first, out)
+                return True
         except TimeoutError:
             self._tracker.back_off(holder, SILENT)
             return False
         except CollectiveError:
             return False
-        return found is not None
+        self._fetcher.memory.give_back(buffer)
+        asked = self._ask_node(holder, chunk, first, out)  # this process may not see its folder, as in a container
+        return asked is not None and await asked
 
     def _note_wait(self, holder: Holder, rate: LineRate, began: float, chunk: KnownChunk | None) -> None:
         """A read from a distant holder has ended. If it waited for the line, that shows the holder's speed."""

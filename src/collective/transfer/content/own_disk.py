@@ -9,7 +9,7 @@ silent, or its coordinator is           any disk here, and for a moment the node
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,6 +19,7 @@ from collective.chunks.disk_reader import DiskReader, find_chunk, read_beginning
 from collective.core.clock import Clock
 from collective.core.disk_threads import SPIN_UP_SECONDS, DiskThreads
 from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
 ASKING_SHARE = 20  # one part in so many of a film's time: a suspended coordinator or node takes seconds to fail
@@ -36,6 +37,7 @@ class OwnDisk:
         self._clock = clock
         self._ask_again = float("-inf")
         self._folders: dict[str, tuple[float, Path | None]] = {}  # by node: valid until, and its folder
+        self._reads = Counter[str]()  # that succeeded, by node
         self._readers = defaultdict[Path, DiskThreads](lambda: DiskThreads(READERS))
 
     async def read(
@@ -79,8 +81,31 @@ class OwnDisk:
         """As `read`, from that node's disk alone. None: the node has to be asked."""
         if (folder := self._folder_of(node)) is not None:
             with suppress(CollectiveError):
-                return await self._read(run, memory, folder, hashes=hashes)
+                found = await self._read(run, memory, folder, hashes=hashes)
+                self._reads[node] += 1
+                return found
         return None
+
+    async def read_short(
+        self, holder: Holder, run: Run, memory: memoryview, *, hashes: bool
+    ) -> tuple[bytes, memoryview] | None:
+        """As `read_of`. A disk that answers other reads is only busy, and gets HEDGE_MOST_SECONDS.
+
+        Raises: TimeoutError; `memory` then stays with the disk's thread.
+        """
+        loop, node = asyncio.get_running_loop(), holder.node_name
+        before = self._reads[node]
+
+        def expire_unless_busy() -> None:
+            is_busy = self._reads[node] > before
+            timeout.reschedule(began + HEDGE_MOST_SECONDS if is_busy else began)
+
+        began, timer = loop.time(), loop.call_later(holder.patience_seconds, expire_unless_busy)
+        try:
+            async with asyncio.timeout(None) as timeout:
+                return await self.read_of(node, run, memory, hashes=hashes)
+        finally:
+            timer.cancel()
 
     async def read_beginnings(
         self, nodes: Sequence[str], wanted: Sequence[tuple[bytes, int, int]]
