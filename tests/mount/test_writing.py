@@ -1529,6 +1529,22 @@ async def test_a_written_file_without_a_name_takes_a_date(home: Home) -> None:
     assert (await mount.files.set_attributes(log.ino, AttributeChange(mtime_ns=5))).mtime_ns == 5
 
 
+async def test_opening_a_file_plans_a_prefetch_unless_it_was_just_written(home: Home) -> None:
+    writer, reader = await home.mount(), await home.mount()
+
+    async def plans(mount: Mount) -> bool:
+        ino, loop = mount.files.lookup(top(mount), b"photo").ino, asyncio.get_running_loop()
+        mount.writing.files.invalidate_pages(ino)
+        with patch.object(loop, "call_later", wraps=loop.call_later) as later:
+            mount.files.release((await mount.files.open(ino, os.O_RDONLY)).handle)
+        return any(mount.writing.files.prefetcher.opened in call.args for call in later.call_args_list)
+
+    await create(writer, top(writer), b"photo", os.urandom(2 * SEGMENT_BYTES))
+    assert not await plans(writer)
+    await writer.settled()
+    assert await plans(reader)
+
+
 async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_them(home: Home) -> None:
     mount = await home.mount()
     for name in (b"a", b"b", b"c", b"d", b"e"):
