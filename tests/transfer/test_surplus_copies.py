@@ -919,15 +919,20 @@ async def test_a_slow_holder_holds_up_no_repair_from_another(world: World) -> No
 
 
 @pytest.mark.parametrize(("carol_mbit", "from_carol"), [(20, 4), (2, 1)])
-async def test_two_files_use_two_holders_unless_one_is_much_slower(carol_mbit: int, from_carol: int) -> None:
+@pytest.mark.parametrize("heard", [{BOB, CAROL}, {CAROL}, set()])
+async def test_two_files_use_two_holders_unless_one_is_much_slower(
+    carol_mbit: int, from_carol: int, heard: set[str]
+) -> None:
     catalog = Mock(reader=Mock(holders=lambda *_: [BOB, CAROL], partial_holders=lambda *_: []))
     catalog.clock.monotonic.return_value = 0.0
-    elsewhere, chunk, asked = Elsewhere(catalog, Mock(), Mock(), Mock(), {BOB, CAROL}), (b"c" * 32, 2**20), []
+    elsewhere, chunk, asked = Elsewhere(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
 
     async def read(source, *place):
         asked.append(source.holder.domain)
-        await asyncio.sleep(0)
-        return (carol_mbit if source.holder.domain == CAROL else 20) * 125_000
+        mbit = carol_mbit if source.holder.domain == CAROL else 20
+        for _ in range(20 // mbit):
+            await asyncio.sleep(0)
+        return mbit * 125_000
 
     async def fetch(version_id):
         pages = [encode_page([ChunkReference(*chunk)])]

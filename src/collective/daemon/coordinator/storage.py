@@ -56,11 +56,9 @@ class Storage:
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
-        present = context.peer_directory.present
-        elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
-        self.chunk_repair = ChunkRepair(
-            catalog, nodes, tickets, elsewhere, context.guard, present, context.peer_directory.away
-        )
+        present, away = context.peer_directory.present, context.peer_directory.away
+        elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present, away)
+        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present, away)
         nodes.on_restart = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(
             catalog,

@@ -71,6 +71,7 @@ class Elsewhere:
     connections: ConnectionPool
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
+    away: Set[str] = frozenset()  # members known not to answer
     # by member and size class: bytes per second, valid until
     _speeds: dict[tuple[str, int], tuple[float, float]] = field(default_factory=dict)
     _reading: Counter[str] = field(default_factory=Counter)  # by member: chunks on their way
@@ -139,10 +140,11 @@ class Elsewhere:
     def _speed(self, size_bytes: int, source: _Source) -> float:
         """What one more chunk would get of the holder's line; 0 for a last resort."""
         domain, now = source.holder.domain, self.catalog.clock.monotonic()
-        if domain not in self.present or now < source.avoided_until:
+        if domain in self.away or now < source.avoided_until:
             return 0.0
         speed, until = self._speeds.get((domain, _size_class(size_bytes)), (1.0, 0.0))
-        if now >= until and not self._reading[domain]:  # it is measured with one chunk
+        # It is measured with one chunk. Until then, and until it is heard after a start, the least busy comes first.
+        if now >= until and not self._reading[domain] and domain in self.present:
             return FAST_BYTES_PER_SECOND
         return min(speed / (self._reading[domain] + 1), FAST_BYTES_PER_SECOND)
 
