@@ -496,8 +496,9 @@ async def test_a_chunk_that_one_disk_refuses_is_repaired_onto_another(home: Home
     """A file with a broken inode cannot be replaced either."""
     chunk = encrypt_chunk(bytes(32), bytes(1000))
 
-    async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[None]:
-        yield await store(chunk.id, chunk.encrypted)
+    async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[int]:
+        await store(chunk.id, chunk.encrypted)
+        yield len(chunk.encrypted)
 
     home.nodes.client.store_chunk = store = AsyncMock(side_effect=[Misconfigured("the disk fails"), None])
     repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))

@@ -175,8 +175,9 @@ async def test_commits_and_commands_wait_for_a_restart_but_once_only_for_dead_no
 async def test_a_broken_chunk_is_stated_as_lost_and_repaired_beside_a_dead_node(home: Home) -> None:
     id_, version = b"c" * 32, (b"store", b"version")
 
-    async def bring(version: object, pages: object, lacking: Any, store: Any) -> AsyncIterator[None]:
-        yield await store(lacking[0][0], CHUNK)
+    async def bring(version: object, pages: object, lacking: Any, store: Any) -> AsyncIterator[int]:
+        await store(lacking[0][0], CHUNK)
+        yield len(CHUNK)
 
     home.nodes[0].silent = True
     await home.directory.refresh()

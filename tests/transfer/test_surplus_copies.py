@@ -26,7 +26,7 @@ from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
-from collective.core.errors import Unreachable
+from collective.core.errors import Full, Unreachable
 from collective.core.layout import ChunkReference, encode_page, ids_in_page
 from collective.health.component_findings import lost_file_findings
 from collective.transfer.deletion.rounds import Deletion
@@ -941,6 +941,37 @@ async def test_two_files_use_two_holders_unless_one_is_much_slower(
     with patch("collective.transfer.replicas.forwarding._Source.read", read):
         await asyncio.gather(fetch(b"one"), fetch(b"other"))
     assert asked.count(CAROL) == from_carol
+
+
+def lose_files_of_two_holders(world: World, each: int) -> tuple[list[bytes], list[bytes]]:
+    """Alice's lost versions that Bob holds, and those that Carol holds."""
+    at_bob, at_carol = (put_versions(world.alice, world.store, each, [ALICE, holder]) for holder in (BOB, CAROL))
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, at_bob)
+    holdings.hold(world.carol.writer, world.store, at_carol)
+    world.federation.sync()
+    holdings.lose(world.alice.writer, [(world.store, version) for version in at_bob + at_carol])
+    return at_bob, at_carol
+
+
+async def test_a_repair_begins_only_files_that_fit_together(world: World) -> None:
+    lose_files_of_two_holders(world, 1)
+
+    async def all_for_writing(key: bytes, needed_bytes: int) -> None:
+        if needed_bytes > 150:
+            raise Full(f"{needed_bytes} wanted", "add a node")
+
+    async def bring(*unused: object):
+        await asyncio.sleep(0)
+        yield 100
+
+    tickets = Mock(upload=lambda *_: (b"", None))
+    care = ChunkRepair(world.alice, Mock(all_for_writing=all_for_writing), tickets, Mock(bring=bring))
+    care.losses.lacking = AsyncMock(return_value=[(b"chunk", 100)])
+    await care.tick(0)
+    assert [*care.reasons.values()] == ["the storage of this home is full: add a node"]
+    await care.tick(100)
+    assert holdings.versions_lost(world.alice.writer) == []
 
 
 def test_holders_that_answer_are_asked_first() -> None:

@@ -74,6 +74,8 @@ class ChunkRepair:
     away: Set[str] = frozenset()  # members known not to answer
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
+    _reserved_bytes: int = 0  # that the fetches under way have yet to store
+    _reserving: asyncio.Lock = field(default_factory=asyncio.Lock)
     _pass: _Pass = field(default_factory=lambda: _Pass(is_listed=True))
     _rest: Backoff = field(default_factory=Backoff)  # between two passes
     _pause: Backoff = field(default_factory=lambda: Backoff(1.0, 60.0))  # between two attempts at the same version
@@ -159,6 +161,8 @@ class ChunkRepair:
                 received_bytes += size_bytes
                 whole.setdefault(version[0], []).append(version[1])
                 self.reasons.pop(version, None)
+            except Full as error:  # its message differs for each file
+                self._failed(current, version, f"the storage of this home is full: {error.hint or error.message}")
             except CollectiveError as error:
                 self._failed(current, version, error.message)
 
@@ -190,7 +194,6 @@ class ChunkRepair:
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
         """Bring chunks from other homes to own nodes, filling one after the other. The simulation has its own way."""
         size_bytes = sum(size for _, size in lacking)
-        nodes = await self.nodes.all_for_writing(version[1], size_bytes)
         signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
@@ -200,5 +203,12 @@ class ChunkRepair:
                 del nodes[0]
             return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)
 
-        async for _ in self.elsewhere.bring(version, pages, lacking, store):
-            pass
+        async with self._reserving:  # files that fit one by one would fill the disk together, and none be whole
+            nodes = await self.nodes.all_for_writing(version[1], self._reserved_bytes + size_bytes)
+            self._reserved_bytes += size_bytes
+        try:
+            async for stored_bytes in self.elsewhere.bring(version, pages, lacking, store):
+                self._reserved_bytes -= stored_bytes
+                size_bytes -= stored_bytes
+        finally:
+            self._reserved_bytes -= size_bytes
