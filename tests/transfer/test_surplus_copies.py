@@ -974,6 +974,20 @@ async def test_a_repair_begins_only_files_that_fit_together(world: World) -> Non
     assert holdings.versions_lost(world.alice.writer) == []
 
 
+async def test_a_file_is_checked_if_a_disk_was_replaced_during_its_repair(world: World) -> None:
+    (version,) = put_versions(world.alice, world.store, 1, [ALICE, BOB])
+    care = repair(world)
+
+    async def pull_onto_the_old_disk(*unused: object) -> None:
+        care.losses.compare_soon()
+        await care.losses.tick(1)
+
+    care._pull = pull_onto_the_old_disk
+    await care.tick(0)
+    await care.losses.tick(2)
+    assert holdings.versions_lost(world.alice.writer) == [(world.store, version)]
+
+
 def test_holders_that_answer_are_asked_first() -> None:
     catalog = Mock(reader=Mock(holders=lambda *version: [BOB, CAROL]))
     assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]

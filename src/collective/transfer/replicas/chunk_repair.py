@@ -185,6 +185,7 @@ class ChunkRepair:
         pages = stored_pages(self.catalog.reader, version)
         ids = [id_ for id_, _ in chunks_of_pages(pages)]
         await needing.enter_async_context(self.guard.needing(ids))
+        needing.enter_context(self.losses.watching(version))
         async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
             if lacking := await self.losses.lacking(version):
                 await self._pull(version, lacking, pages)

@@ -85,6 +85,17 @@ class LossDetector:
         """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
         self._reported.add(version)
 
+    @contextlib.contextmanager
+    def watching(self, version: Version) -> Iterator[None]:
+        """Around fetching and stating a version. A comparison that begins meanwhile passes over it, although its first
+        chunks may have gone with a disk."""
+        before = self._comparison
+        try:
+            yield
+        finally:
+            if self._comparison is not before:
+                self.check_soon(version)
+
     def compare_soon(self) -> None:
         """Compare from the beginning again, as when a node has restarted or is gone for good."""
         self._comparison = _Comparison(chains(self.catalog.writer))
