@@ -988,6 +988,37 @@ async def test_a_file_is_checked_if_a_disk_was_replaced_during_its_repair(world:
     assert holdings.versions_lost(world.alice.writer) == [(world.store, version)]
 
 
+async def test_a_holder_that_is_back_does_not_wait_for_the_others(world: World) -> None:
+    at_bob, at_carol = lose_files_of_two_holders(world, 3)
+    care, reasons_shown, bob_is_done = repair(world), [], asyncio.Event()
+
+    async def pull(version: tuple[bytes, bytes], *unused: object) -> None:
+        if version[1] in at_carol:
+            await bob_is_done.wait()
+            return
+        reasons_shown.append(len(care.reasons))
+        if len(reasons_shown) <= len(at_bob):
+            raise Unreachable("bob restarts")
+        if len(reasons_shown) == 2 * len(at_bob):
+            bob_is_done.set()
+
+    care._pull = pull
+    with patch("collective.transfer.replicas.chunk_repair.Backoff.next", return_value=0.0):
+        await asyncio.wait_for(care.tick(0), 10)
+    assert holdings.versions_lost(world.alice.writer) == []
+    assert reasons_shown == [0, 1, 2, 3, 0, 0]
+
+
+async def test_a_holder_that_is_away_costs_a_pass_one_timeout(world: World) -> None:
+    at_bob, at_carol = lose_files_of_two_holders(world, 3)
+    care = repair(world)
+    care.away, care.elsewhere = {BOB}, Elsewhere(world.alice, Mock(), Mock(), Mock())
+    care._pull = pull = AsyncMock(side_effect=Unreachable("no answer in time"))
+    await care.tick(0)
+    asked = {call.args[0][1] for call in pull.call_args_list}
+    assert (len(asked.intersection(at_bob)), len(asked.intersection(at_carol))) == (1, 3)
+
+
 def test_holders_that_answer_are_asked_first() -> None:
     catalog = Mock(reader=Mock(holders=lambda *version: [BOB, CAROL]))
     assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]
