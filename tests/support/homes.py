@@ -20,7 +20,7 @@ from typing import Any
 from support import fork_server
 
 DEADLINE_SECONDS = 40.0
-LEAST_REST_SECONDS, MOST_REST_SECONDS = 0.05, 0.5
+LEAST_REST_SECONDS, MOST_REST_SECONDS = 0.05, 1.5
 FIRST_PORT = 20_000
 PORTS_PER_WORKER = 2_000
 
@@ -58,13 +58,15 @@ def is_shown(path: Path) -> bool:
 def wait_for(condition: Callable[[], Any], what: str, seconds: float = DEADLINE_SECONDS) -> Any:
     """The first true value of `condition`; fails naming `what` when the time is over.
 
-    Between two looks it rests for as long as one takes: some start a process, and what is awaited needs the processors.
+    Some looks start a process, and what is awaited needs the processors. So it rests for as long as a look takes, and
+    as long again for every second that it has waited.
     """
-    deadline = time.monotonic() + seconds
-    while (began := time.monotonic()) < deadline:
+    first = time.monotonic()
+    while (began := time.monotonic()) < first + seconds:
         if value := condition():
             return value
-        select.select([], [], [], min(max(LEAST_REST_SECONDS, time.monotonic() - began), MOST_REST_SECONDS))
+        rest_seconds = (time.monotonic() - began) * (1 + began - first)
+        select.select([], [], [], min(max(LEAST_REST_SECONDS, rest_seconds), MOST_REST_SECONDS))
     raise AssertionError(f"waited {seconds:.0f} s for {what}")
 
 
