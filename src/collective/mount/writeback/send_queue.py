@@ -22,7 +22,8 @@ mount tries it again. A content that is refused because its chunks are on no nod
 and is uploaded again. After its first refusal it holds later changes as before.
 
 The content of a file that a queued rename replaces may be gone. What would show that file is *tied* to the rename: it
-waits until both can go together.
+waits until both can go together. Finding that out scans the queue, so a long queue is scanned only once enough events
+or ticks have earned the credit for it. Otherwise saves would take quadratic time while the nodes are away.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after th
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
+EVENT_CREDIT, TICK_CREDIT = 64, 4096  # in changes scanned, at 1 µs each; the longest queue waits six ticks
 THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
 FULL_SECONDS = 25.0  # as for room in the journal
 FIRST_PAUSE_SECONDS = 0.1
@@ -104,6 +106,7 @@ class StoreQueue:
         self._takeable = asyncio.Event()
         self._takeable_since = 0.0
         self._may_untie = False
+        self._scan_credit = 0
         self._hurry = asyncio.Event()
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self._last_removal = 0  # its ticket
@@ -148,26 +151,27 @@ class StoreQueue:
     def let_pass(self, item: Queued) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
         self.schedule.let_pass(item.ticket)
-        self._notify_sender(may_untie=True)
+        self._notify_sender(scan_credit=EVENT_CREDIT)
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
-        self._notify_sender(may_untie=True)
+        self._notify_sender(scan_credit=TICK_CREDIT)
 
     def make_ready(self, item: Queued) -> None:
         """`item.change` is what it shall be."""
+        ends_hold = item.ticket == self.schedule.first_holding  # what it held must not overtake a tied change
         self.schedule.make_ready(item.ticket)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
-        self._notify_sender(may_untie=True)
+        self._notify_sender(scan_credit=len(self) if ends_hold else EVENT_CREDIT)
 
     def tie(self, item: Queued, rename_ticket: int) -> None:
         """It waits until the rename can go with it."""
         self.schedule.tie(item.ticket, rename_ticket)
-        self._notify_sender(may_untie=True)
+        self._notify_sender(scan_credit=EVENT_CREDIT)
 
     def join_saves(self) -> None:
         """Tie each file's first rename to the one that replaces the file. Not while a call is under way."""
@@ -205,9 +209,10 @@ class StoreQueue:
         changes = (change and change.operation.WhichOneof("change") for change in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
-    def _notify_sender(self, *, may_untie: bool = False) -> None:
-        if may_untie and self.schedule.tied:
-            self._may_untie = True
+    def _notify_sender(self, *, scan_credit: int = 0) -> None:
+        if self.schedule.tied:
+            self._scan_credit += scan_credit
+            self._may_untie |= self._scan_credit >= len(self)
         if not (count := self.schedule.takeable_count) and not self._may_untie:
             self._takeable.clear()
             return
@@ -281,7 +286,7 @@ class StoreQueue:
             await self._gather(max(QUIET_SECONDS, took_seconds))
             if self._may_untie:
                 self.schedule.untie(self._awaited_by_ties(self))
-                self._may_untie = False
+                self._may_untie, self._scan_credit = False, 0
             self._hurry.clear()
             self._takeable.clear()
             batch = self._take()
