@@ -28,7 +28,7 @@ from collective.catalog import Catalog
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks.index import ChunkIndex
 from collective.core.address import parse_address
-from collective.daemon.runtime import SystemClock, Writer
+from collective.daemon.runtime import SystemClock, WriterThread
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.record import NodeRecord
@@ -63,7 +63,7 @@ class MemoryNode:
         return before - self.index.total_bytes
 
 
-async def longest_wait(pause_seconds: float, writer: Writer | None, stop: asyncio.Event) -> float:
+async def longest_wait(pause_seconds: float, writer: WriterThread | None, stop: asyncio.Event) -> float:
     """Seconds beyond the pause until the loop, or the writer thread, got round to it."""
     longest = 0.0
     while not stop.is_set():
@@ -79,7 +79,7 @@ async def longest_wait(pause_seconds: float, writer: Writer | None, stop: asynci
 
 
 async def measure(catalog: Catalog, node: MemoryNode) -> dict[str, float]:
-    catalog.write = writer = Writer()
+    catalog.write = writer = WriterThread()
     catalog.clock = SystemClock()
     nodes: Any = node
     deletion = Deletion(catalog, nodes, ChunkGuard(), frozenset)

@@ -13,8 +13,8 @@ from collective.net.methods import (
     NODE_DATA,
     PROGRAMS,
     RPC,
+    CallerKind,
     Method,
-    Who,
 )
 from collective.wire import lane_pb2
 
@@ -30,15 +30,15 @@ kind of caller by its certificate, before a call is looked at; then the handler 
 |---|---|
 """
 CALLERS = {
-    Who.SOCKET: ("owner", "the user who may open this home, on its socket"),
-    Who.OWN_ADMIN: ("admin", "this member's clients that were enrolled with `--admin`"),
-    Who.OWN_READER: ("reader", "this member's clients that may look; mounts have it"),
-    Who.OWN_CLIENT: ("own clients", "all clients of this member"),
-    Who.OWN_COORDINATOR: ("own coordinator", "this member's coordinator"),
-    Who.OWN_NODE: ("own nodes", "this member's storage nodes, whose disks may be stolen or lent"),
-    Who.COORDINATOR: ("coordinators", "other members' coordinators"),
-    Who.CLIENT: ("clients", "other members' clients"),
-    Who.NODE: ("nodes", "other members' storage nodes"),
+    CallerKind.SOCKET: ("owner", "the user who may open this home, on its socket"),
+    CallerKind.OWN_ADMIN: ("admin", "this member's clients that were enrolled with `--admin`"),
+    CallerKind.OWN_READER: ("reader", "this member's clients that may look; mounts have it"),
+    CallerKind.OWN_CLIENT: ("own clients", "all clients of this member"),
+    CallerKind.OWN_COORDINATOR: ("own coordinator", "this member's coordinator"),
+    CallerKind.OWN_NODE: ("own nodes", "this member's storage nodes, whose disks may be stolen or lent"),
+    CallerKind.COORDINATOR: ("coordinators", "other members' coordinators"),
+    CallerKind.CLIENT: ("clients", "other members' clients"),
+    CallerKind.NODE: ("nodes", "other members' storage nodes"),
 }
 TOGETHER = {
     NOBODY: "guest",

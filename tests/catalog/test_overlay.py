@@ -24,7 +24,7 @@ from collective.catalog.queries import joined_tree
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
-from collective.catalog.tree.overrides import Contents, Override, Touched
+from collective.catalog.tree.overrides import Contents, Override, OverridesBySeq
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
 
@@ -131,7 +131,7 @@ def test_an_overlay_shows_what_the_entry_will_make(packed: bool, seed: int) -> N
 @law(25)
 @given(st.lists(st.tuples(st.sampled_from([-257, -256, -1, 0, 1, 255, 256, 257, 2**40]), st.integers(0, 3))))
 def test_touched_overrides_are_kept_as_in_a_dictionary_of_lists(calls: list[tuple[int, int]]) -> None:
-    touched, model = Touched(), dict[int, list[Override]]()
+    touched, model = OverridesBySeq(), dict[int, list[Override]]()
     for seq, count in calls:
         if overrides := [Override() for _ in range(count)]:
             touched.add(seq, overrides)

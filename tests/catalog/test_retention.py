@@ -19,7 +19,7 @@ from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.retention.unneeded_chunks import due
@@ -260,7 +260,7 @@ def test_versions_that_changes_name_are_found_without_a_look_at_all_others(
     named = set(put_versions(alice, store, 200, [alice.own_domain]))
 
     def search(bases: set[bytes]) -> int:
-        return steps(alice, lambda: list(find_unneeded(alice.writer, ChunkIndex(), bases, Unneeded(), ())))
+        return steps(alice, lambda: list(find_unneeded(alice.writer, ChunkIndex(), bases, Garbage(), ())))
 
     assert search(named) < 2 * search(set())
 

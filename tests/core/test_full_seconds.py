@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from collective.core import full_seconds
-from collective.core.full_seconds import Pauses, up_to
+from collective.core.full_seconds import IdleBackoff, up_to
 
 
 async def test_pauses_end_at_common_moments_and_are_never_longer() -> None:
@@ -23,7 +23,7 @@ async def test_pauses_end_at_common_moments_and_are_never_longer() -> None:
 async def test_a_long_pause_ends_when_there_is_something_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     """For all who pause; who has something to do pauses as briefly as ever."""
     monkeypatch.setattr(full_seconds, "IDLE_SECONDS", 1000.0)
-    pauses = Pauses()
+    pauses = IdleBackoff()
     pauses.end()  # before the pause: its cause was seen
     idle = [asyncio.create_task(pauses.next(0.01, idle=True)) for _ in range(2)]
     await pauses.next(0.01, idle=False)

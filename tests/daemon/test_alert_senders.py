@@ -28,10 +28,10 @@ from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.health_watch import AlertService
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
-from collective.health.alerts import Due
+from collective.health.alerts import DueAlerts
 
 HOSTILE = Finding("error", "x\r\nBcc: eve@example.org\r\n\r\n.\r\nQUIT cannot be read", "", "unreadable", "x")
-ALERT = write_alert("alice.media.collective", Due((HOSTILE,), ()))
+ALERT = write_alert("alice.media.collective", DueAlerts((HOSTILE,), ()))
 
 
 class Receiver(socketserver.ThreadingTCPServer):

@@ -31,7 +31,7 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.responses import DataCaller
 from collective.net.data.server import DataServer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes import lease_service as serve_leases
 from collective.transfer.writes import lease_table as leases
@@ -96,7 +96,7 @@ class Coordinator:
         self.port = await self.server.start("127.0.0.1", self.port)
 
     async def dial(self, side: Any, handlers: Any) -> DataConnection:
-        dial = Dialer(self.credentials("client", ComponentKind.CLIENT), self.trust, Paths(CLOCK), CLOCK)
+        dial = Dialer(self.credentials("client", ComponentKind.CLIENT), self.trust, PathTable(CLOCK), CLOCK)
         return await dial(FederatedAddress("coord", DOMAIN), f"127.0.0.1:{self.port}", handlers)
 
     async def mount(

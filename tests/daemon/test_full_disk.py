@@ -19,7 +19,7 @@ from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver, ready
 from collective.health.component_findings import home_disk_findings
-from collective.health.event_loop_lag import Holds
+from collective.health.event_loop_lag import LagStatistics
 from collective.mount import MountSettings
 from collective.mount.library_interface import ReadStatistics
 from collective.wire import feed_pb2
@@ -79,7 +79,7 @@ async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
 ) -> None:
     record, clock, written = tmp_path / "1.json", ManualClock(), list[float]()
     record.write_text("{}")
-    delays, holds = iter([0.001, 0.002, 0.003, 0.7, 0.001, 0.002]), Holds()
+    delays, holds = iter([0.001, 0.002, 0.003, 0.7, 0.001, 0.002]), LagStatistics()
 
     async def minutes_later(seconds: float, idle: bool) -> None:
         clock.advance(300)

@@ -9,7 +9,7 @@ import pytest
 from support.clocks import ManualClock
 
 from collective.admission import open_home_keys
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.index import ChunkIndex
 from collective.daemon.home import Home
@@ -35,7 +35,7 @@ def test_no_chunk_of_an_old_home_is_taken_for_unneeded(golden: Path, name: str, 
             for id_, size_bytes in disk.load(folder):
                 chunks.add(id_, size_bytes)
         disk.close()
-        stored, found = len(chunks), Unneeded()
+        stored, found = len(chunks), Garbage()
         for _ in find_unneeded(catalog.writer, chunks, set(), found, set()):
             continue
         assert stored > 0

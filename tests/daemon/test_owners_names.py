@@ -13,7 +13,7 @@ from collective.core.errors import CollectiveError, NotFound, Refused, Unreachab
 from collective.core.observe import SILENT
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.net.data.requests import DataReply
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import feed_pb2, lane_pb2, submit_pb2
 
@@ -36,7 +36,7 @@ class Owner:
             feed_pb2.Endpoint(grpc="10.0.0.2:8001"),
         ]
         peer_directory = SimpleNamespace(endpoints=lambda domain: places)
-        calls = PeerCalls(cast(Any, None), cast(Any, peer_directory), Paths(ManualClock()), cast(Any, self))
+        calls = PeerCalls(cast(Any, None), cast(Any, peer_directory), PathTable(ManualClock()), cast(Any, self))
         self.names = CoordinatorClient(cast(Any, SimpleNamespace(coordinators=calls)), 1, ManualClock(), SILENT)
 
     async def soon(

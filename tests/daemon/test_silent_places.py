@@ -36,7 +36,7 @@ from collective.net.data import guests
 from collective.net.data.dial import Dialer
 from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.wire import admission_pb2, control_pb2
 
@@ -175,7 +175,7 @@ async def test_registering_at_a_coordinator_of_the_first_release(
 
     monkeypatch.setattr("collective.net.rpc.client.Channels", Channels)
     node = alice.credentials("node-02", ComponentKind.NODE, CLOCK.wall())
-    dial, policy = Dialer(node, alice.trust, Paths(CLOCK), CLOCK), NodePolicy(DOMAIN)
+    dial, policy = Dialer(node, alice.trust, PathTable(CLOCK), CLOCK), NodePolicy(DOMAIN)
     one = Registration(dial, node, policy, alice.trust, alice.keep(node, tmp_path), CLOCK, SILENT)
     place = f"127.0.0.1:{await alice.answer_guests()}"
     request = control_pb2.RegisterNodeRequest(federated_address=f"node-02@{DOMAIN}")
@@ -203,7 +203,7 @@ async def test_registering_a_node(alice: Coordinator, silent_port: int, tmp_path
     node = alice.credentials("node-02", ComponentKind.NODE, CLOCK.wall())
     policy = NodePolicy(DOMAIN)
     one = Registration(
-        Dialer(node, alice.trust, Paths(CLOCK), CLOCK),
+        Dialer(node, alice.trust, PathTable(CLOCK), CLOCK),
         node,
         policy,
         alice.trust,

@@ -8,14 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from collective.core.observe import SILENT
-from collective.daemon.unsent_changes import Described, UnsentRecord, read_unsent
+from collective.daemon.unsent_changes import ChangeDescription, UnsentRecord, read_unsent
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.space import JournalSettings
 from collective.wire import feed_pb2
 
 STORE = bytes(32)
-FILM = Described("write", "/media/film", "alice.media.collective", 5, "the storage is full", "add a node")
+FILM = ChangeDescription("write", "/media/film", "alice.media.collective", 5, "the storage is full", "add a node")
 
 
 async def open_journal(home: Path) -> tuple[JournalFolder, Journal]:

@@ -14,8 +14,8 @@ from simulation.world import stand_in_sign, stand_in_verify
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Refused
-from collective.core.versions import Spoken
-from collective.gossip import LAN, Deliver, Engine, Head, Persist, Self, Send
+from collective.core.versions import VersionRange
+from collective.gossip import LAN, Deliver, Engine, Head, LocalMember, Persist, Send
 from collective.gossip.announcements import STAMP_BLOCK
 from collective.gossip.messages import (
     MAX_ENDPOINTS,
@@ -35,7 +35,7 @@ ALICE, BOB = "alice.media.collective", "bob.media.collective"
 
 def an_engine(domain: str = ALICE) -> Engine:
     return Engine(
-        Self(FederatedAddress("coord", domain), (b"signing", b"authority")),
+        LocalMember(FederatedAddress("coord", domain), (b"signing", b"authority")),
         LAN,
         Random(1),
         sign=stand_in_sign(domain),
@@ -177,7 +177,7 @@ def test_messages_are_bounded() -> None:
 
 def test_versions_are_negotiated(monkeypatch: pytest.MonkeyPatch) -> None:
     """N speaks with N-1; two that share no version refuse each other."""
-    now, before, after, later = (Spoken("gossip", *pair) for pair in ((2, 1), (1, 1), (3, 2), (4, 3)))
+    now, before, after, later = (VersionRange("gossip", *pair) for pair in ((2, 1), (1, 1), (3, 2), (4, 3)))
     now.check(before.newest, before.oldest)
     now.check(after.newest, after.oldest)
     for one, other in ((before, after), (after, before), (now, later)):

@@ -10,7 +10,7 @@ import pytest
 from collective.core.address import FederatedAddress
 from collective.health import Finding
 from collective.health.alert_messages import MOST_BYTES, write_alert, write_webhook
-from collective.health.alerts import AlertState, Due
+from collective.health.alerts import AlertState, DueAlerts
 from collective.health.expected_absence import parse_machine_names, without_expected
 
 LOOK = 30.0
@@ -22,7 +22,7 @@ def away(domain: str, text: str = "cannot be reached") -> Finding:
     return Finding("warning", f"{domain} {text}", "", "member-down", domain)
 
 
-def live(state: AlertState, hours: Iterable[tuple[float, list[Finding]]], accepts: bool = True) -> list[Due]:
+def live(state: AlertState, hours: Iterable[tuple[float, list[Finding]]], accepts: bool = True) -> list[DueAlerts]:
     """The messages of a time in which it was so for so many hours each."""
     sent = []
     for length, findings in hours:
@@ -44,7 +44,7 @@ def test_a_router_that_reconnects_every_night_is_no_news_and_a_burnt_home_is() -
         assert live(state, [(23.9, []), (0.1, both)]) == []
         state = AlertState.read(json.loads(json.dumps(state.to_document())))
     (told,) = live(state, [(7 * 24, [away(BOB)])])
-    assert told == Due((away(BOB),), ())
+    assert told == DueAlerts((away(BOB),), ())
 
 
 def test_a_problem_is_told_once_and_once_when_it_is_over() -> None:
@@ -68,7 +68,7 @@ def test_a_problem_that_ended_while_no_message_arrived_is_reported_as_over() -> 
     """Such as an outage of the home's own line. That message also ends the warning that alerts do not arrive."""
     state = AlertState()
     assert live(state, [(3, [away(BOB)])], accepts=False)
-    assert live(state, [(2, [])]) == [Due((), (away(BOB),))]
+    assert live(state, [(2, [])]) == [DueAlerts((), (away(BOB),))]
 
 
 def test_a_problem_that_is_there_most_of_the_time_is_reported() -> None:
@@ -103,20 +103,20 @@ HOSTILE = 'x\r\nBcc: eve@example.org\r\n\r\n<script>alert("1")</script>\x1b[2J\u
 @pytest.mark.parametrize("kind", ["ntfy", "gotify", "apprise", "json"])
 def test_hostile_names_stay_text(kind: str) -> None:
     """No line, header or command of their own, in any form; and the receiver's limit holds."""
-    alert = write_alert("alice.media.collective", Due((away(HOSTILE),), ()))
+    alert = write_alert("alice.media.collective", DueAlerts((away(HOSTILE),), ()))
     assert "\n" not in alert.title
     assert len(alert.text.splitlines()) == 2
     assert alert.text.isprintable() or set(alert.text) - set(filter(str.isprintable, alert.text)) == {"\n"}
     request = write_webhook(kind, "https://example.org/topic", "secret", alert)
     assert "secret" not in json.dumps(request.document)
     assert all(value.isprintable() for value in request.headers.values())
-    many = write_alert("alice", Due(tuple(away(f"{HOSTILE}{number}") for number in range(500)), ()))
+    many = write_alert("alice", DueAlerts(tuple(away(f"{HOSTILE}{number}") for number in range(500)), ()))
     assert len(many.text.encode()) < MOST_BYTES + 100
     assert many.title.endswith("and 499 more")
 
 
 def test_each_receiver_gets_its_own_form() -> None:
-    alert = write_alert("alice", Due((away(BOB),), ()))
+    alert = write_alert("alice", DueAlerts((away(BOB),), ()))
     ntfy = write_webhook("ntfy", "https://ntfy.example.org/push/alarms", "tk_1", alert)
     assert (ntfy.url, ntfy.document["topic"]) == ("https://ntfy.example.org/push", "alarms")
     gotify = write_webhook("gotify", "https://gotify.example.org/", "A1", alert)

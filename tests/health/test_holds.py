@@ -10,14 +10,14 @@ import pytest
 from collective.core.observe import SILENT
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.runtime import SystemClock
-from collective.health.event_loop_lag import BOUND_SECONDS, WINDOW_SECONDS, Holds, hold_findings
+from collective.health.event_loop_lag import BOUND_SECONDS, WINDOW_SECONDS, LagStatistics, hold_findings
 
 pytestmark = pytest.mark.timeout(30)
 
 
 def test_the_longest_stays_and_the_recent_goes() -> None:
     """A hold is recent for at least one window and at most two; the longest is kept for ever."""
-    holds = Holds()
+    holds = LagStatistics()
     assert holds.note(10.0, 0.3)
     assert not holds.note(20.0, BOUND_SECONDS)
     assert holds.report(10.0 + WINDOW_SECONDS).recent_seconds == pytest.approx(0.3)
@@ -27,14 +27,14 @@ def test_the_longest_stays_and_the_recent_goes() -> None:
 
 def test_after_a_long_silence_nothing_is_recent() -> None:
     """Both windows are over when nobody looked for longer than they last."""
-    holds = Holds()
+    holds = LagStatistics()
     holds.note(0.0, 0.2)
     assert holds.report(5 * WINDOW_SECONDS).recent_seconds == 0.0
 
 
 def test_only_what_people_notice_is_a_finding() -> None:
     """A hold over the bound is counted; half a second is told."""
-    holds = Holds()
+    holds = LagStatistics()
     holds.note(0.0, 0.1)
     assert list(hold_findings("the coordinator", holds.report(1.0))) == []
     holds.note(2.0, 0.7)

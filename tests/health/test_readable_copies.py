@@ -22,7 +22,7 @@ from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
-from collective.health.store_safety import Reach, StoreSafety, assess, copy_findings, reach_of
+from collective.health.store_safety import ReachableMembers, StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2, lane_pb2
@@ -223,7 +223,9 @@ def test_no_loss_is_called_survivable_on_a_silent_node(alice: Catalog) -> None:
     """Its disk may be dead. A home that is off has a day."""
     assert counted(alice, [ANSWERS], bob=State.DEAD, carol=State.ALIVE).survives
     assert not counted(alice, [SILENT_NODE], bob=State.ALIVE, carol=State.ALIVE).survives
-    reach = Reach(frozenset({ALICE, CAROL}), frozenset({ALICE, CAROL}), {BOB: [f"node-01@{BOB}"]}, frozenset())
+    reach = ReachableMembers(
+        frozenset({ALICE, CAROL}), frozenset({ALICE, CAROL}), {BOB: [f"node-01@{BOB}"]}, frozenset()
+    )
     assert not assess(alice, store_of(alice), reach, HealthHistory()).survives
 
 

@@ -393,7 +393,7 @@ def test_a_total_for_others_that_is_not_the_sum_of_the_members_is_explained(give
 def test_warnings_about_a_member_end_with_its_removal(federation: TestFederation) -> None:
     """It is never asked again, so nothing else would end them."""
     alice = federation.catalogs["alice"]
-    proofs.note_examined(alice.writer, BOB, proofs.Examined(0.0, failed=True))
+    proofs.note_examined(alice.writer, BOB, proofs.ExaminedMember(0.0, failed=True))
     service = replace(status_service(alice), outdated=lambda: {BOB: alice.clock.wall()})
 
     def about_bob() -> set[str]:

@@ -31,7 +31,7 @@ from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import contract_methods
 from collective.wire import control_pb2, lane_pb2, submit_pb2
@@ -105,7 +105,7 @@ class Member:
 
     async def _connect(self, part: str) -> DataConnection:
         port = self._alice.ports[1 if part == "coord" else 2]
-        dial = Dialer(self._keys, self._trust, Paths(SystemClock()), SystemClock())
+        dial = Dialer(self._keys, self._trust, PathTable(SystemClock()), SystemClock())
         return await dial(FederatedAddress(part, ALICE), f"127.0.0.1:{port}")
 
     async def close(self) -> None:

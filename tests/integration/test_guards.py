@@ -19,7 +19,7 @@ from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.long]
 
@@ -32,7 +32,7 @@ async def connect(caller: Home, component: str, called: Home, part: str) -> Data
     """A data connection as a program of the caller's own would open it, to `coord` or `node-01`."""
     credentials = Credentials.load(caller.path / "identity", component)
     trust = TrustStore(credentials.root, credentials.identity.member_domain)
-    dial = Dialer(credentials, trust, Paths(SystemClock()), SystemClock())
+    dial = Dialer(credentials, trust, PathTable(SystemClock()), SystemClock())
     port = called.ports[1 if part == "coord" else 2]
     return await dial(FederatedAddress(part, f"{called.name}.media.collective"), f"127.0.0.1:{port}")
 

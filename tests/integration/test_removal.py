@@ -13,7 +13,7 @@ from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -24,7 +24,7 @@ async def _connected_to_node(caller: Home, called: Home) -> DataConnection:
     """An idle data connection, as a program of the caller's own would keep it."""
     credentials = Credentials.load(caller.path / "identity", "coord")
     trust = TrustStore(credentials.root, credentials.identity.member_domain)
-    dial = Dialer(credentials, trust, Paths(SystemClock()), SystemClock())
+    dial = Dialer(credentials, trust, PathTable(SystemClock()), SystemClock())
     return await dial(FederatedAddress("node-01", f"{called.name}.media.collective"), f"127.0.0.1:{called.ports[2]}")
 
 

@@ -8,10 +8,10 @@ from math import inf
 import pytest
 from memory_library import ROOT_INO, MemoryNames
 
-from collective.mount.files.kernel_cache import MOST_REPLACED, KernelCache, Stale
+from collective.mount.files.kernel_cache import MOST_REPLACED, Invalidation, KernelCache
 
 
-def stale(cache: KernelCache, now: float) -> list[Stale]:
+def stale(cache: KernelCache, now: float) -> list[Invalidation]:
     found = [one for one in cache.stale(now) if one is not None]
     cache.taken_back(found, now)
     return found
@@ -31,7 +31,7 @@ def test_a_new_content_takes_back_the_inode_and_a_removal_the_entry(names: Memor
         cache.add(names.get(ino), 0.0, ROOT_INO, name)
     names.replace_content(first, b"111", version=2)
     names.remove(b"b")
-    assert stale(cache, 1.0) == [Stale(first), Stale(second), Stale(ROOT_INO, b"b")]
+    assert stale(cache, 1.0) == [Invalidation(first), Invalidation(second), Invalidation(ROOT_INO, b"b")]
     assert stale(cache, 1.0) == []
 
 
@@ -42,7 +42,7 @@ def test_a_listing_is_told_like_its_entries(names: MemoryNames) -> None:
     cache.add_entries([(at, name, names.get(ino)) for at, (name, ino) in enumerate(inos.items(), 1)], 0.0, folder)
     names.remove(b"a", folder)
     names.replace_content(inos[b"b"], b"111", version=2)
-    assert stale(cache, 1.0) == [Stale(inos[b"a"]), Stale(inos[b"b"]), Stale(folder, b"a")]
+    assert stale(cache, 1.0) == [Invalidation(inos[b"a"]), Invalidation(inos[b"b"]), Invalidation(folder, b"a")]
     assert len(cache) == 3, "what is still true, and the name of what changed, stay in the cache"
 
 
@@ -90,7 +90,7 @@ def test_a_folder_that_became_unreadable_is_taken_back(names: MemoryNames) -> No
     cache = KernelCache(names, 5.0)
     cache.add(names.get(ino), 0.0, folder, b"a")
     names.make_unreadable(folder)
-    assert stale(cache, 1.0) == [Stale(folder, b"a")]
+    assert stale(cache, 1.0) == [Invalidation(folder, b"a")]
 
 
 def test_what_is_certain_is_not_compared(names: MemoryNames) -> None:
@@ -121,7 +121,7 @@ def test_attributes_are_compared_where_names_are_certain(names: MemoryNames) -> 
     names.replace_content(ino, b"22", version=2)
     assert stale(cache, 3.2) == []
     assert cache.owed_in(3.2) == pytest.approx(0.8)
-    assert stale(cache, 4.0) == [Stale(ino)]
+    assert stale(cache, 4.0) == [Invalidation(ino)]
     assert cache.owed_in(4.0) is None
 
 
@@ -131,7 +131,7 @@ def test_a_renamed_name_is_known_by_the_kernel_and_taken_back_when_others_move_i
     cache.add(names.get(ino), 0.0, ROOT_INO, b"part")
     cache.renamed((ROOT_INO, b"part"), (ROOT_INO, b"film"), 1.0, exchanged=False)
     assert cache.possibly_stale_names(ino, 1.0) == [(ROOT_INO, b"film")]
-    assert stale(cache, 1.0) == [Stale(ROOT_INO, b"film")], "in this library it has that name no more"
+    assert stale(cache, 1.0) == [Invalidation(ROOT_INO, b"film")], "in this library it has that name no more"
     assert cache.possibly_stale_names(ino, 1.0) == []
 
 
@@ -139,9 +139,9 @@ def test_what_the_kernel_hears_while_something_is_taken_back_stays_told(names: M
     ino = names.make_file(b"a", b"1")
     cache = KernelCache(names, 5.0)
     cache.add(names.get(ino), 2.0, ROOT_INO, b"a")
-    cache.taken_back([Stale(ROOT_INO, b"a")], began=1.0)
+    cache.taken_back([Invalidation(ROOT_INO, b"a")], began=1.0)
     names.remove(b"a")
-    assert Stale(ROOT_INO, b"a") in stale(cache, 3.0)
+    assert Invalidation(ROOT_INO, b"a") in stale(cache, 3.0)
 
 
 def test_a_name_that_became_another_files_is_doubted_while_it_is_known(names: MemoryNames) -> None:
@@ -177,4 +177,4 @@ def test_a_file_that_became_a_folder_under_its_number_loses_its_entry(names: Mem
     """Merged mounts number by path."""
     cache, folder = KernelCache(names, 5.0), names.get(names.make_directory(b"a"))
     cache.add(folder._replace(mode=stat.S_IFREG | 0o644), 0.0, ROOT_INO, b"a")
-    assert stale(cache, 1.0) == [Stale(ROOT_INO, b"a")]
+    assert stale(cache, 1.0) == [Invalidation(ROOT_INO, b"a")]

@@ -15,7 +15,7 @@ from collective.catalog.models import content_in
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES as CHUNK
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.library_interface import Space
-from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, Frozen
+from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, FrozenContent
 from collective.mount.writeback.extents import BASE, ZEROS, Extents, Piece, merge_ranges
 from collective.mount.writeback.storage_need import StorageNeed
 
@@ -71,11 +71,11 @@ def whole(library: Library, file: DirtyFile) -> bytes:
     return library.assemble(file.plan(0, file.size_bytes), file.base)
 
 
-def content(library: Library, frozen: Frozen) -> bytes:
+def content(library: Library, frozen: FrozenContent) -> bytes:
     return library.assemble(frozen.plan(0, frozen.size_bytes), frozen.base)
 
 
-def check_changed(library: Library, frozen: Frozen) -> None:
+def check_changed(library: Library, frozen: FrozenContent) -> None:
     """Outside of the changed ranges the content is the previous one, or zeros."""
     data = content(library, frozen)
     before = library.data_of(frozen.base) if frozen.previous is not None else b""
@@ -236,7 +236,7 @@ class SparseLibrary(Library):
         super().__init__()
         self.kept: dict[bytes, dict[int, int]] = {}
 
-    def keep(self, frozen: Frozen) -> Base:
+    def keep(self, frozen: FrozenContent) -> Base:
         version = os.urandom(16)
         self.kept[version] = self.bytes_of(frozen.plan(0, frozen.size_bytes), frozen.base)
         return VersionReference(STORE, version, frozen.size_bytes, (), b"k" * 32)

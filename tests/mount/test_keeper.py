@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from memory_library import ROOT_INO, MemoryNames, until
 
-from collective.mount.files.kernel_cache import KernelCache, Stale
+from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.kernel import cache_invalidation
 
 
@@ -24,14 +24,14 @@ async def test_a_lost_announcer_is_told_and_the_counter_asked_instead(
     ino = names.make_file(b"film", b"1")
     cache = KernelCache(names, 3600.0)
     cache.add(names.get(ino), asyncio.get_running_loop().time(), ROOT_INO, b"film")
-    notes: list[Stale] = []
+    notes: list[Invalidation] = []
     following = asyncio.create_task(
         cache_invalidation.Invalidator(cache, notes.append, observer).follow_changes(names, announced_once())  # type: ignore[arg-type]
     )
     await until(lambda: observer.named("mount.changes_lost"))  # type: ignore[attr-defined]
     names.remove(b"film")
     await until(lambda: len(notes) == 2)
-    assert notes == [Stale(ino), Stale(ROOT_INO, b"film")]
+    assert notes == [Invalidation(ino), Invalidation(ROOT_INO, b"film")]
     following.cancel()
     await asyncio.wait({following})
     assert following.cancelled()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collective.core.sizes import MIB
-from collective.mount.writeback.uploads import BUSY_BYTES_PER_SECOND, QUIET_SECONDS, Pace
+from collective.mount.writeback.uploads import BUSY_BYTES_PER_SECOND, QUIET_SECONDS, UploadPacer
 
 
 class PacedClock:
@@ -13,7 +13,7 @@ class PacedClock:
         self.now = 100.0
         self.hurried = False
         self.writing = writing
-        self.pace = Pace(lambda: self.hurried, lambda: self.now, self._sleep)
+        self.pace = UploadPacer(lambda: self.hurried, lambda: self.now, self._sleep)
 
     async def _sleep(self, seconds: float) -> None:
         assert seconds > 0

@@ -13,7 +13,7 @@ from simulation.loop import VirtualLoop
 from collective.core.observe import SILENT
 from collective.mount.writeback import send_queue
 from collective.mount.writeback.ordering import Keys
-from collective.mount.writeback.send_queue import Queued, StoreQueue
+from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
 STORE_ID = b"store"
@@ -42,7 +42,7 @@ def sent_by(committer: SlowCommitter, every_seconds: float, operations: int) -> 
         queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
         running = asyncio.ensure_future(queue.run())
         for number in range(operations):
-            queue.add(Queued([number], submit_pb2.StagedOperation()), Keys((number + 1,)))
+            queue.add(QueuedChange([number], submit_pb2.StagedOperation()), Keys((number + 1,)))
             await asyncio.sleep(every_seconds)
         await asyncio.sleep(10)
         running.cancel()
@@ -99,7 +99,7 @@ def test_a_stream_that_would_hold_its_writer_up_is_not_spaced_out(reason: str) -
         for number in range(50):
             staged = submit_pb2.StagedOperation()
             staged.layout.size_bytes = 64 << 20 if reason == "large" else 1
-            queue.add(item := Queued([number], staged), Keys((1,)), ready=False)
+            queue.add(item := QueuedChange([number], staged), Keys((1,)), ready=False)
             queue.make_ready(item)
             await (queue.finished([item.ticket]) if reason == "awaited" else asyncio.sleep(0.1))
         running.cancel()
@@ -145,10 +145,10 @@ def copy_tree(
         queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
         running = asyncio.ensure_future(queue.run())
         for _ in range(stuck):
-            queue.add(Queued([], None), Keys((2,)), ready=False)
+            queue.add(QueuedChange([], None), Keys((2,)), ready=False)
         for number in range(operations):
             await queue.throttle(most)
-            queue.add(Queued([number], submit_pb2.StagedOperation()), Keys((1,)))
+            queue.add(QueuedChange([number], submit_pb2.StagedOperation()), Keys((1,)))
             seen.append((asyncio.get_running_loop().time(), len(queue)))
             await asyncio.sleep(every_seconds)
         running.cancel()
@@ -199,7 +199,7 @@ def test_the_backlog_shrinks_after_an_outage(small_limits: None) -> None:
 def test_ties_cost_linear_time_and_end_with_the_upload(holds: bool) -> None:
     """If the upload holds later changes they end at once, else by the next tick."""
     committer, scanned, saves = SlowCommitter(0), [], 500
-    upload = Queued([], None)
+    upload = QueuedChange([], None)
 
     def awaited(queue: StoreQueue) -> list[int]:
         scanned.append(len(queue))
@@ -212,8 +212,8 @@ def test_ties_cost_linear_time_and_end_with_the_upload(holds: bool) -> None:
         running = asyncio.ensure_future(queue.run())
         queue.add(upload, Keys((1,)), ready=False, holds=holds)
         for _ in range(saves):
-            queue.add(emptied := Queued([], None), Keys((1,)))
-            queue.add(rename := Queued([], submit_pb2.StagedOperation()), Keys((1,)))
+            queue.add(emptied := QueuedChange([], None), Keys((1,)))
+            queue.add(rename := QueuedChange([], submit_pb2.StagedOperation()), Keys((1,)))
             queue.tie(emptied, rename.ticket)
             await asyncio.sleep(0.05)
         assert sum(scanned) < 100 * saves

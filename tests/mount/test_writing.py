@@ -46,7 +46,7 @@ from collective.core.observe import SILENT
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange, NewInode
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
-from collective.mount.files.kernel_cache import Stale
+from collective.mount.files.kernel_cache import Invalidation
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.library_interface import Sources, Space
 from collective.mount.writeback import pipeline, send_queue
@@ -243,7 +243,7 @@ async def test_a_file_is_written_after_its_former_folder_was_removed_elsewhere(h
     two.files.lookup(top(two), b"film")
     with patch.object(two.writing.files, "take_back") as take_back, pytest.raises(OSError, match="another file"):
         await two.files.open(ino, os.O_WRONLY)
-    take_back.assert_awaited_once_with(Stale(folder, b"film"))
+    take_back.assert_awaited_once_with(Invalidation(folder, b"film"))
 
 
 @pytest.mark.parametrize("opens_first", [True, False])
@@ -1008,11 +1008,11 @@ async def test_a_direct_write_leaves_no_page_that_was_read_before(home: Home, mo
     kernel still waits for such a page: the request for it may stand behind the write."""
     mount = await home.mount()
     disk = await create(mount, top(mount), b"disk", b"old" * 1000)
-    dropped: list[Stale] = []
+    dropped: list[Invalidation] = []
     kernel_answers = asyncio.Event()
     kernel_answers.set()
 
-    async def take_back(stale: Stale) -> None:
+    async def take_back(stale: Invalidation) -> None:
         await kernel_answers.wait()
         dropped.append(stale)
 
@@ -1027,7 +1027,7 @@ async def test_a_direct_write_leaves_no_page_that_was_read_before(home: Home, mo
     assert not dropped
     await mount.files.write(machine, 0, b"new")
     await mount.files.write(machine, 3, b"new")
-    assert dropped == [Stale(disk.ino)]
+    assert dropped == [Invalidation(disk.ino)]
     await mount.files.read(copying, 0, 4096)
     kernel_answers.clear()
     await mount.files.write(machine, 0, b"one")
@@ -1046,9 +1046,9 @@ async def test_a_name_that_is_being_created_is_not_taken_back(
     alice, (mount, _) = await home.mount(), bob
     await create(alice, top(alice), b"state", b"first")
     await alice.settled()
-    taken_back: list[Stale] = []
+    taken_back: list[Invalidation] = []
 
-    async def take_back(stale: Stale) -> None:
+    async def take_back(stale: Invalidation) -> None:
         taken_back.append(stale)
 
     async def replaced_meanwhile(directory: int) -> None:

@@ -28,7 +28,7 @@ from collective.net.data.limits import ConnectionLimits
 from collective.net.data.responses import DataHandler
 from collective.net.data.server import DataServer
 from collective.net.event_loop import EventLoop
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 
 LIMITS = ConnectionLimits()
 CLIENT = "client"
@@ -187,7 +187,7 @@ class ConnectionPark:
         timeout_seconds: float = 5.0,
     ) -> DataConnection:
         credentials = credentials or self.federation.credentials("bob", CLIENT)
-        dial = Dialer(credentials, self.client_trust, Paths(self.clock), self.clock, timeout_seconds)
+        dial = Dialer(credentials, self.client_trust, PathTable(self.clock), self.clock, timeout_seconds)
         connection = await dial(expected or self.federation.address("alice", NODE), f"127.0.0.1:{port}", handlers)
         self._closers.insert(0, connection.close)
         return connection

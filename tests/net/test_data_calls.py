@@ -28,7 +28,7 @@ from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES
 from collective.net.data.responses import DataCaller
 from collective.net.data.server import DataServer
 from collective.net.paths.connector import LOCAL_PROXY
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.net.tls import server_context
 
 ECHO, FAIL, BYTES, WAIT, ASK_BACK, SLOW_FAIL, TOO_MUCH, COUNT = range(1, 9)
@@ -398,7 +398,7 @@ async def test_a_lane_that_has_ended_weighs_little(park):
 async def test_a_coordinator_that_ends_is_reported(federation, clock):
     """Gossip then asks at once whether that member is still there; a connection that this side closes is no news."""
     lost: list[str] = []
-    paths = Paths(clock, on_lost=[lost.append])
+    paths = PathTable(clock, on_lost=[lost.append])
     dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), paths, clock)
     server = DataServer(federation.credentials("alice", "coord"), federation.trust("alice"), {}, clock=clock)
     address, place = federation.address("alice", "coord"), f"127.0.0.1:{await server.start('127.0.0.1', 0)}"
@@ -413,7 +413,7 @@ async def test_a_port_that_takes_no_data_connections_is_no_loss(federation, cloc
     """As the one for gRPC of earlier releases, which ends them after the handshake. Gossip would ask that member again
     and again, and dial there each time."""
     lost: list[str] = []
-    paths = Paths(clock, on_lost=[lost.append])
+    paths = PathTable(clock, on_lost=[lost.append])
     dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), paths, clock)
     context = server_context(federation.credentials("alice", "coord"))
     server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0, ssl=context)
@@ -450,7 +450,7 @@ async def test_an_answer_that_cannot_be_decoded_is_corrupt(park):
 async def test_the_round_trip_to_a_local_proxy_is_not_taken_for_the_peers(park, kind):
     """Else every home behind a router counts as near, and is asked for more than its line carries."""
     _, port = await park.serve({})
-    paths = Paths(park.clock, known=lambda domain: {"127.0.0.1": (kind, 0)})
+    paths = PathTable(park.clock, known=lambda domain: {"127.0.0.1": (kind, 0)})
     dial = Dialer(park.federation.credentials("bob", "client"), park.client_trust, paths, park.clock)
     connection = await dial(park.federation.address("alice", "node-01"), f"127.0.0.1:{port}")
     seconds = connection.round_trip_seconds

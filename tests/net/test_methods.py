@@ -11,7 +11,7 @@ import pytest
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, Credentials, generate_leaf_key
 from collective.net.data.responses import QuickHandler
-from collective.net.methods import COORDINATOR_DATA, GUEST, NODE_DATA, RPC, Method, Who, guarded, who_is
+from collective.net.methods import COORDINATOR_DATA, GUEST, NODE_DATA, RPC, CallerKind, Method, guarded, who_is
 from collective.wire import admission_pb2, lane_pb2
 
 ALICE = "alice.media.collective"
@@ -63,7 +63,7 @@ def test_the_table_names_every_question_of_guests() -> None:
 def test_a_client_is_what_it_was_enrolled_for(park: Any) -> None:
     """A machine for looking changes nothing, and another member's client gets nothing by what its own home calls it."""
 
-    def client(member: str, *capabilities: str) -> Who:
+    def client(member: str, *capabilities: str) -> CallerKind:
         authority, key = park.federation.authorities[member], generate_leaf_key()
         certificate = authority.issue(
             ComponentKind.CLIENT, "tv", key.public_key(), park.clock.wall(), capabilities=frozenset(capabilities)
@@ -73,7 +73,7 @@ def test_a_client_is_what_it_was_enrolled_for(park: Any) -> None:
     assert client("alice", "read") & RPC["Control/ListFiles"].callers
     assert not client("alice", "read") & RPC["Control/Commit"].callers
     assert client("alice", "read", "admin") & RPC["Control/Commit"].callers
-    assert client("bob", "read", "admin") == Who.CLIENT
+    assert client("bob", "read", "admin") == CallerKind.CLIENT
 
 
 def test_the_manual_shows_the_tables() -> None:

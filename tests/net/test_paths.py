@@ -15,7 +15,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.net.paths.choice import KINDS, Path, PathChoice, PathRules
 from collective.net.paths.connector import Connector
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 
 LAN, DIRECT, VPN = (
     Path("lan", "192.168.1.10:8001"),
@@ -130,7 +130,7 @@ def _live(random: Random) -> None:
 
 def test_places_are_of_the_kind_that_was_told_or_looks_right() -> None:
     """10.8.0.2 is a VPN's when its owner says so; 100.64/10 always."""
-    paths = Paths(ManualClock(), known=lambda domain: {"10.8.0.2": ("vpn", 0)})
+    paths = PathTable(ManualClock(), known=lambda domain: {"10.8.0.2": ("vpn", 0)})
     ways = paths.to(BOB)
     told = ["100.64.0.7:8002", "10.8.0.2:8002", "bob.example.org:8002", "192.168.1.10:8002", "forwarded/carol"]
     assert ways.order(told) == [told[3], told[2], told[0], told[1], told[4]]
@@ -202,5 +202,5 @@ def test_failures_are_forgotten_when_one_connection_has_carried_for_an_hour() ->
 
 def test_without_fallback_no_other_kind_replaces_one_that_is_out_of_use() -> None:
     """`test network` shows what a broken line would do."""
-    paths = Paths(ManualClock(), rules=PathRules(fallback=False), blocked=lambda domain: {"lan"})
+    paths = PathTable(ManualClock(), rules=PathRules(fallback=False), blocked=lambda domain: {"lan"})
     assert paths.to(BOB).order([LAN.place, DIRECT.place]) == []

@@ -24,12 +24,12 @@ from support.relays import Relay
 from collective.core.disk_errors import disk_error
 from collective.core.errors import ERROR_CODES, CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.sizes import MIB
-from collective.core.versions import Spoken
+from collective.core.versions import VersionRange
 from collective.identity import ComponentKind, Credentials, fingerprint, generate_leaf_key
 from collective.net.data.dial import Dialer
 from collective.net.data.server import DataServer
-from collective.net.methods import RPC, Caller, Who, who_is
-from collective.net.paths.table import Paths
+from collective.net.methods import RPC, Caller, CallerKind, who_is
+from collective.net.paths.table import PathTable
 from collective.net.rpc.calls import LocalChannel, call_unary
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import MESSAGE_LIMIT_BYTES, RpcServer, contract_methods
@@ -446,7 +446,7 @@ async def test_the_local_socket(wires, tmp_path):
     assert await channel.ready(5)
     for method, described in contract_methods().items():
         request_type, reply_type = types_of(method)
-        is_owners = bool(RPC[method.removeprefix("/collective.v1.")].callers & Who.SOCKET)
+        is_owners = bool(RPC[method.removeprefix("/collective.v1.")].callers & CallerKind.SOCKET)
         try:
             if described.server_streaming:
                 assert [reply async for reply in channel.stream(method, request_type(), reply_type)]
@@ -628,17 +628,17 @@ async def test_control_versions_are_negotiated(wires, monkeypatch):
     """N speaks with N-1 and with N+1 that still speaks N; two that share no version part with a reason."""
     await wires.serve(table())
     channels = wires.channels()
-    for spoken in (Spoken("control", 1, 1), Spoken("control", 2, 1)):
+    for spoken in (VersionRange("control", 1, 1), VersionRange("control", 2, 1)):
         monkeypatch.setattr("collective.net.rpc.calls.CONTROL", spoken)
         assert await wires.ask(channels, PING) == control_pb2.PingReply()
         assert await wires.ask(channels, FOLLOW) == [control_pb2.FollowReply()]
-    monkeypatch.setattr("collective.net.rpc.calls.CONTROL", Spoken("control", 3, 2))
+    monkeypatch.setattr("collective.net.rpc.calls.CONTROL", VersionRange("control", 3, 2))
     for method in (PING, FOLLOW):
         with pytest.raises(Refused, match="speaks control versions 2-3, this side 1-1") as caught:
             await wires.ask(channels, method)
         assert "update the older" in str(caught.value.hint)
-    monkeypatch.setattr("collective.net.rpc.server.CONTROL", Spoken("control", 2, 2))
-    monkeypatch.setattr("collective.net.rpc.calls.CONTROL", Spoken("control", 1, 1))
+    monkeypatch.setattr("collective.net.rpc.server.CONTROL", VersionRange("control", 2, 2))
+    monkeypatch.setattr("collective.net.rpc.calls.CONTROL", VersionRange("control", 1, 1))
     with pytest.raises(Refused, match="1-1, this side 2-2"):
         await wires.ask(channels, PING)
     monkeypatch.setattr("collective.net.rpc.calls._spoken", lambda: (("collective-versions", "soon"),))
@@ -651,7 +651,7 @@ async def test_a_peer_that_names_no_version_speaks_the_first(wires, monkeypatch)
     await wires.serve(table())
     monkeypatch.setattr("collective.net.rpc.calls._spoken", lambda: ())
     assert await wires.ask(wires.channels(), PING) == control_pb2.PingReply()
-    monkeypatch.setattr("collective.net.rpc.server.CONTROL", Spoken("control", 3, 2))
+    monkeypatch.setattr("collective.net.rpc.server.CONTROL", VersionRange("control", 3, 2))
     with pytest.raises(Refused, match="1-1"):
         await wires.ask(wires.channels(), PING)
 
@@ -718,7 +718,7 @@ async def test_the_kernel_probes_connections_of_both_kinds(wires, federation):
     """Else one that a router forgot would count against its member's limit for good."""
     server = await wires.serve(table())
     await wires.ask(wires.channels(), PING)
-    dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), Paths(wires.clock), wires.clock)
+    dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), PathTable(wires.clock), wires.clock)
     dialled = await dial(wires.peer, wires.endpoint)
     (tunnel,), (accepted,) = server._gate._tunnels.values(), wires.data_server._open
     for transport in (tunnel._outer.transport, accepted._transport, dialled._transport):

@@ -26,7 +26,7 @@ from collective.gossip.announcements import Statements
 from collective.gossip.anti_entropy import AntiEntropy
 from collective.gossip.engine import Engine
 from collective.gossip.membership import Membership, State
-from collective.transfer.feeds.gossip_view import View
+from collective.transfer.feeds.gossip_view import GossipView
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 
 __all__ = ["BUGS", "FOUND_BY"]
@@ -138,7 +138,7 @@ def _heads_are_believed(patch: pytest.MonkeyPatch) -> None:
 
 def _everybody_may_follow(patch: pytest.MonkeyPatch) -> None:
     """News are pushed without asking who may have them."""
-    patch.setattr(View, "may_follow", lambda self, member, feed: True)
+    patch.setattr(GossipView, "may_follow", lambda self, member, feed: True)
 
 
 def _rights_are_read_once(patch: pytest.MonkeyPatch) -> None:
@@ -147,7 +147,7 @@ def _rights_are_read_once(patch: pytest.MonkeyPatch) -> None:
 
     original, first = gossip_driver.read_view, {}
 
-    def read_view(reader: Any, now: float) -> View:
+    def read_view(reader: Any, now: float) -> GossipView:
         from dataclasses import replace
 
         view = original(reader, now)

@@ -15,7 +15,7 @@ from collective.catalog.proofs import failed_members
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.transfer.replicas.examiner import Examiner
-from collective.transfer.replicas.questions import DAY_SECONDS, Answer, Examination, Question
+from collective.transfer.replicas.questions import DAY_SECONDS, Challenge, ChallengeResult, Examination
 
 __all__ = ["ExaminedStory", "believe_the_second_answer"]
 
@@ -42,15 +42,15 @@ class _Asking(Examiner):
 
     life: Life
 
-    async def _ask(self, domain: str, question: Question) -> Answer:
+    async def _ask(self, domain: str, question: Challenge) -> ChallengeResult:
         other = self.life.home.street.homes[domain]
         try:
             found = await self._segment_at(domain, question)
         except CollectiveError:
-            return Answer.SILENCE
+            return ChallengeResult.SILENCE
         if not reaches(self.life.home, other):
-            return Answer.SILENCE
-        return Answer.SHOWN if found is None or found[2] in other.disk.chunks else Answer.MISSING
+            return ChallengeResult.SILENCE
+        return ChallengeResult.SHOWN if found is None or found[2] in other.disk.chunks else ChallengeResult.MISSING
 
     async def _may_have_borrowed(self, domain: str, version: tuple[bytes, bytes]) -> bool:
         return False
@@ -113,8 +113,8 @@ def believe_the_second_answer(patch: pytest.MonkeyPatch) -> None:
     """A planted mistake: what is missing, and missing again, is taken for a chunk on its way between two disks."""
     note = Examination.note
 
-    def lenient(self: Examination, question: Question, answer: Answer, now: float) -> bool:
+    def lenient(self: Examination, question: Challenge, answer: ChallengeResult, now: float) -> bool:
         is_second = question.version in self._suspects
-        return note(self, question, Answer.SHOWN if is_second else answer, now)
+        return note(self, question, ChallengeResult.SHOWN if is_second else answer, now)
 
     patch.setattr(Examination, "note", lenient)

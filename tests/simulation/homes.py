@@ -33,11 +33,11 @@ from collective.catalog.database.connection import open_for_reading
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
 from collective.daemon.coordinator.background import at_changes, guarded
-from collective.daemon.coordinator.services import Writing
-from collective.gossip import LAN, Self, State
+from collective.daemon.coordinator.services import WriteServices
+from collective.gossip import LAN, LocalMember, State
 from collective.gossip.messages import TAG
 from collective.net.methods import Caller
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.feeds.gossip_driver import GossipDriver, GossipParts
 from collective.transfer.feeds.gossip_view import MemberKeys
 from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
@@ -217,7 +217,7 @@ class Life:
         self.refresh_trust()
         self.notifier = catalog.notifier
         catalog.write, catalog.observer = self.write, home.witness
-        paths = Paths(clock, is_current=lambda domain: True)
+        paths = PathTable(clock, is_current=lambda domain: True)
         self.wire: Any = Wire(street, self, paths)
         self.peer_directory = PeerDirectory(catalog.reader, home.saved_peers, self._save_peers)
         address = FederatedAddress("coord", home.domain)
@@ -238,7 +238,7 @@ class Life:
             catalog=self.catalog,
             coordinators=self.coordinators,
             finder=Discovery([("direct", self._by_domain)], self.clock),
-            own=Self(
+            own=LocalMember(
                 address,
                 certificates=(
                     keys.signing_certificate.public_bytes(Encoding.DER),
@@ -261,7 +261,7 @@ class Life:
         """What DNS says of a member that told nothing: a place where nobody is."""
         return [] if self.peer_directory.endpoints(domain) else [f"{domain}:8001"]
 
-    def _join_writing(self, address: FederatedAddress) -> Writing:
+    def _join_writing(self, address: FederatedAddress) -> WriteServices:
         catalog, coordinators, life = self.catalog, self.coordinators, self.gossiping.life
         leases = LeaseService(
             self.clock,
@@ -273,7 +273,7 @@ class Life:
         )
         outbox_sender = OutboxSender(catalog, coordinators, life)
         holding = self.home.disk.holding
-        return Writing(
+        return WriteServices(
             leases=leases,
             outbox_sender=outbox_sender,
             submit=CommitService(catalog, leases, outbox_sender, writer_and_owner, holding, holding, self.guard),

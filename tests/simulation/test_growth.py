@@ -28,7 +28,7 @@ from collective.chunks import CandidateNode, rank_nodes
 from collective.chunks.chunk_file import trailer_bytes
 from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, encode_page, encrypted_size
 from collective.net.data.connection import DataConnection
-from collective.transfer.content.upload import Previous, UploadPlan, upload_content
+from collective.transfer.content.upload import BaseVersion, UploadPlan, upload_content
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.service import NodeService
 from collective.transfer.replicas.placement import MemberChooser, choose_hosts
@@ -325,7 +325,7 @@ async def test_one_byte_of_a_large_image_sends_one_chunk_to_each_holder() -> Non
     own, other = Holder(there), Holder(there)
     plan = UploadPlan(b"s" * 32, b"x" * 32, b"k" * 32, 8 << 20, b"", [])
     at = 17 * GB
-    changed = await upload_content(Image(), plan, own, changed=[(at, at + 1)], previous=Previous(shape, page))
+    changed = await upload_content(Image(), plan, own, changed=[(at, at + 1)], previous=BaseVersion(shape, page))
     assert len(own.sent) == 1
 
     chunks = dict(chunks_of_pages(changed.pages))

@@ -18,7 +18,7 @@ import pytest
 from simulation.chance import seeded
 from support.catalogs import FEDERATION, TestFederation, a_layout, put, state_of, tree_of
 
-from collective.catalog import Catalog, Offer, datastores, holdings, maintenance
+from collective.catalog import Catalog, OfferedSnapshot, datastores, holdings, maintenance
 from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
@@ -95,7 +95,7 @@ class Home(SnapshotTaker):
     async def _hand_back(self, domain: str, _: Any, request: Any, timeout_seconds: float) -> None:
         await self._reach(domain).recovery.hand_back(Mock(), request)
 
-    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
+    async def _fetch(self, offer: OfferedSnapshot, peer: str, *, encrypted: bool) -> None:
         blocks = self.story.blocks[(offer.encrypted if encrypted else offer.public).version_id]
         keep_blocks(self.catalog.database, offer.store_id, offer.base.seq, blocks, encrypted=encrypted)
 

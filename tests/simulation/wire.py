@@ -20,7 +20,7 @@ from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Unreachable
 from collective.net.calls import PEER_METHODS
 from collective.net.data.requests import DataReply
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.wire import control_pb2
 from collective.wire.gossip_pb2 import SignedGossip
 
@@ -39,7 +39,7 @@ class Wire:
     """One member's asking side: what `PeerCalls` needs of the pool of data connections, and of gRPC for places that
     are no more than found."""
 
-    def __init__(self, street: Street, life: Life, paths: Paths) -> None:
+    def __init__(self, street: Street, life: Life, paths: PathTable) -> None:
         self._paths = paths
         self._street = street
         self._life = life

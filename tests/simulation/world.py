@@ -22,13 +22,13 @@ from collective.gossip import (
     LAN,
     Deliver,
     Effect,
+    EndpointsLearned,
     Engine,
     GossipSettings,
     Head,
-    Learned,
+    LocalMember,
     Persist,
     Pull,
-    Self,
     Send,
     State,
     StateChanged,
@@ -243,7 +243,7 @@ class Member:
         heads = self.feeds.heads()
         self._seen = dict(heads)
         self.engine = world.engine_class(
-            Self(FederatedAddress("coord", self.name), certificates=(b"certificate of " + self.name.encode(),)),
+            LocalMember(FederatedAddress("coord", self.name), certificates=(b"certificate of " + self.name.encode(),)),
             world.settings,
             Random(world.random.getrandbits(64)),
             sign=stand_in_sign(self.name),
@@ -310,7 +310,7 @@ class Member:
                     self._pull(peer, feeds)
                 case StateChanged(domain, _, new):
                     self.world.states.append((self.world.now, self.name, domain, new))
-                case Learned(domain, _):
+                case EndpointsLearned(domain, _):
                     self.learned[domain] = self.learned.get(domain, 0) + 1
         self._set_alarm()
 

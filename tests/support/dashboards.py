@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collective.core.observe import SILENT
-from collective.web import Sources, listen_http
+from collective.web import StatusSources, listen_http
 
 NOW = 1_800_000_000.0
 TB = 10**12
@@ -163,7 +163,7 @@ class Served:
     token: str = "a-token-of-a-test"
     looks: int = 0
 
-    def sources(self) -> Sources:
+    def sources(self) -> StatusSources:
         async def look() -> dict[str, Any]:
             self.looks += 1
             return self.report
@@ -171,7 +171,7 @@ class Served:
         async def look_at_access() -> dict[str, Any]:
             return self.access
 
-        return Sources(look, lambda: "", lambda: self.token, look_at_access, lambda: NOW, dict, tuple, dict)
+        return StatusSources(look, lambda: "", lambda: self.token, look_at_access, lambda: NOW, dict, tuple, dict)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from collective.core.errors import Unreachable
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.connection_pool import ConnectionPool
 
 
-def calls_by_grpc(channels: Any, peer_directory: Any, paths: Paths) -> PeerCalls:
+def calls_by_grpc(channels: Any, peer_directory: Any, paths: PathTable) -> PeerCalls:
     """All of them go to `channels`."""
 
     class Closed(ConnectionPool):

@@ -30,10 +30,10 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.responses import DataHandler
 from collective.net.data.server import DataServer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.tickets_ahead import TicketAhead
-from collective.transfer.content.upload import Uploaded, UploadPlan, upload
+from collective.transfer.content.upload import UploadPlan, UploadResult, upload
 from collective.transfer.nodes.chunk_locator import ChunkLocator
 from collective.transfer.nodes.service import NodeService, node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
@@ -69,7 +69,7 @@ class Parts:
         return Credentials(certificate, leaf, authority.certificate, self.root.certificate)
 
     async def dial_as(self, credentials: Credentials, address: FederatedAddress, place: str) -> DataConnection:
-        return await Dialer(credentials, self.trust, Paths(CLOCK), CLOCK)(address, place)
+        return await Dialer(credentials, self.trust, PathTable(CLOCK), CLOCK)(address, place)
 
 
 @dataclass
@@ -122,7 +122,7 @@ class World:
         self.nodes: dict[str, RunningNode] = {}
         self.silent: set[str] = set()
         self.ahead: set[str] = set()  # members whose tickets were fetched ahead
-        self.uploaded: Uploaded | None = None
+        self.uploaded: UploadResult | None = None
         self.client = parts.credentials("carol", "client", ComponentKind.CLIENT)
 
     async def node(self, member: str) -> RunningNode:
@@ -130,7 +130,7 @@ class World:
         await node.start()
         return node
 
-    async def put(self, node: RunningNode, content: bytes, limit: int = 1 << 30) -> Uploaded:
+    async def put(self, node: RunningNode, content: bytes, limit: int = 1 << 30) -> UploadResult:
         source = self.folder / "source"
         source.write_bytes(content)
         owner = self.parts.credentials(node.member, "client", ComponentKind.CLIENT)
@@ -203,7 +203,9 @@ class World:
         async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(self.client, address, place)
 
-        return Fetcher(self, self, ConnectionPool(dial, CLOCK, Paths(CLOCK)), "carol.media.collective", CLOCK, SILENT)  # type: ignore[arg-type]
+        return Fetcher(
+            self, self, ConnectionPool(dial, CLOCK, PathTable(CLOCK)), "carol.media.collective", CLOCK, SILENT
+        )  # type: ignore[arg-type]
 
     def reference(self) -> VersionReference:
         assert self.uploaded is not None

@@ -10,7 +10,7 @@ from support.grpc_only import calls_by_grpc
 
 from collective.core.address import FederatedAddress
 from collective.net.calls import PING
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, feed_pb2
 
@@ -24,7 +24,7 @@ class Lines:
     def __init__(self, at: str) -> None:
         self.at = at
         self.lines: list[feed_pb2.Endpoint] = []
-        self.paths = Paths(ManualClock(), known=lambda domain: {"10.8.0.2": ("vpn", 0)})
+        self.paths = PathTable(ManualClock(), known=lambda domain: {"10.8.0.2": ("vpn", 0)})
 
     def endpoints(self, domain: str) -> Sequence[feed_pb2.Endpoint]:
         return [feed_pb2.Endpoint(grpc=place) for place in (LAN, WAN, VPN)] + self.lines

@@ -12,7 +12,7 @@ from support.clocks import ManualClock
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
@@ -48,7 +48,7 @@ class World:
 
     def __init__(self) -> None:
         self.clock = ManualClock()
-        self.paths = Paths(self.clock)
+        self.paths = PathTable(self.clock)
         self.cut: set[str] = set()
         self.passes = asyncio.Event()  # while it is clear, packets are dropped
         self.passes.set()
@@ -193,7 +193,7 @@ async def test_a_home_that_is_off_is_reported_by_its_own_address() -> None:
         clock.advance(2.0 if place == LAN else 0.0)
         raise Unreachable(f"{place} does not answer")
 
-    pool = ConnectionPool(cast(Any, dial), clock, Paths(clock))
+    pool = ConnectionPool(cast(Any, dial), clock, PathTable(clock))
     for _ in range(2):
         with pytest.raises(Unreachable, match=LAN):
             await pool.get(control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN, "both-dial/node"]), 0)

@@ -33,7 +33,7 @@ from support.seeds import seeds
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
 from collective.catalog.retention import release, unneeded_chunks
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
@@ -41,7 +41,7 @@ from collective.core.errors import Full, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.health.access_document import access_document
 from collective.identity import open_ticket
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
@@ -50,7 +50,7 @@ from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
-from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
@@ -139,8 +139,8 @@ class World:
         catalog = self.federation.catalogs["alice"]
         nodes: Any = self.nodes[ALICE]
         here: Any = self
-        calls = calls_by_grpc(here, here, Paths(self.federation.clock))
-        return ReplicaSender(catalog, nodes, calls, Elsewhere(catalog, here, here, here))
+        calls = calls_by_grpc(here, here, PathTable(self.federation.clock))
+        return ReplicaSender(catalog, nodes, calls, RemoteCopies(catalog, here, here, here))
 
     def endpoints(self, domain: str) -> list[feed_pb2.Endpoint]:
         return [feed_pb2.Endpoint(grpc=f"{domain}:8001")]
@@ -270,7 +270,7 @@ async def test_second_copies_cross_the_uplink_before_third_ones(
 async def test_a_node_whose_port_is_closed_is_asked_once_what_has_arrived() -> None:
     dial = AsyncMock(side_effect=Unreachable("the port is closed"))
     node = control_pb2.NodeLocation(address=f"node-02@{BOB}", lane_addresses=["closed:8003"])
-    elsewhere = Elsewhere(Mock(), Mock(), Mock(), dial)
+    elsewhere = RemoteCopies(Mock(), Mock(), Mock(), dial)
     assert await elsewhere.arrived(control_pb2.OfferCopyReply(node=node), [(bytes(32), 5000)]) == set()
     assert dial.call_count == 1
 
@@ -908,7 +908,7 @@ def run_for_a_day(world: World, host: Catalog) -> None:
     """With a round of deletion at its end."""
     world.federation.clock.advance(DAY_SECONDS)
     note_running(host.writer, DAY_SECONDS)
-    there, chunks, found = world.nodes[host.own_domain].chunks, ChunkIndex(), Unneeded()
+    there, chunks, found = world.nodes[host.own_domain].chunks, ChunkIndex(), Garbage()
     for id_ in there:
         chunks.add(id_, encrypted_size(8 << 20))
     list(find_unneeded(host.writer, chunks, set(), found, {ALICE, CAROL}))

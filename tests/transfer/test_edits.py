@@ -11,7 +11,7 @@ from collective.chunks import decrypt_key_page, decrypt_segments, derive_chunk_k
 from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305, ChunkReference, VersionLayout, decode_page, segment_count
 from collective.transfer.content.node_client import UploadPlan
-from collective.transfer.content.upload import Previous, Uploaded, upload_content
+from collective.transfer.content.upload import BaseVersion, UploadResult, upload_content
 
 CHUNK = 1 << 20
 SECRET, STORE_KEY = b"x" * 32, b"k" * 32
@@ -53,14 +53,14 @@ def plan(secret: bytes = SECRET, chunk_format: int = AES_GCM) -> UploadPlan:
     return UploadPlan(b"s" * 32, secret, STORE_KEY, CHUNK, b"", [], chunk_format)
 
 
-def as_previous(uploaded: Uploaded, chunk_size: int = CHUNK) -> Previous:
+def as_previous(uploaded: UploadResult, chunk_size: int = CHUNK) -> BaseVersion:
     async def page(index: int) -> tuple[Sequence[ChunkReference], Sequence[bytes | None]]:
         return decode_page(uploaded.pages[index]), decrypt_key_page(STORE_KEY, uploaded.key_pages[index])
 
-    return Previous(VersionLayout(uploaded.layout.size_bytes, chunk_size), page)
+    return BaseVersion(VersionLayout(uploaded.layout.size_bytes, chunk_size), page)
 
 
-def read_back(client: MemoryNodeClient, uploaded: Uploaded) -> bytes:
+def read_back(client: MemoryNodeClient, uploaded: UploadResult) -> bytes:
     """The plain bytes that a reader gets from this node alone."""
     parts = []
     for page, key_page in zip(uploaded.pages, uploaded.key_pages, strict=True):
@@ -84,7 +84,7 @@ def _open(key: bytes, encrypted: bytes, out: bytearray) -> bytearray:
     return out
 
 
-async def first_version(data: bytes, client: MemoryNodeClient) -> Uploaded:
+async def first_version(data: bytes, client: MemoryNodeClient) -> UploadResult:
     return await upload_content(MemoryBytes(data), plan(), client)  # type: ignore[arg-type]
 
 

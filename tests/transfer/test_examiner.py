@@ -21,7 +21,7 @@ from collective.chunks import encrypt_chunk, page_name
 from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas import examiner
 from collective.transfer.replicas.examiner import Examiner
-from collective.transfer.replicas.questions import DAY_SECONDS, Answer, Question
+from collective.transfer.replicas.questions import DAY_SECONDS, Challenge, ChallengeResult
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.wire import control_pb2, feed_pb2
 
@@ -35,12 +35,12 @@ class AliceAsks(Examiner):
     lacking: set[bytes]  # what was asked for in vain
     questions = 0
 
-    async def _ask(self, domain: str, question: Question) -> Answer:
+    async def _ask(self, domain: str, question: Challenge) -> ChallengeResult:
         self.questions += 1
         if question.version[1] in self.there[domain]:
-            return Answer.SHOWN
+            return ChallengeResult.SHOWN
         self.lacking.add(question.version[1])
-        return Answer.MISSING
+        return ChallengeResult.MISSING
 
     async def rounds(self, seconds: float) -> None:
         """Let it ask until it rests, then time pass."""
@@ -212,7 +212,7 @@ async def test_who_fetches_for_each_question_what_he_is_asked_for_is_never_count
     tickets = Tickets(world, at)
     shows = world.asks._ask
 
-    async def fetches(domain: str, question: Question) -> Answer:
+    async def fetches(domain: str, question: Challenge) -> ChallengeResult:
         if domain == BOB:
             tickets.layouts.add(tickets.of(*question.version))
         return await shows(domain, question)
@@ -273,7 +273,7 @@ async def test_nobody_is_asked_for_what_was_released_since_the_questions_were_dr
     versions = world.bob_states(5)
     world.asks.there[BOB] = set(versions)
     await world.asks.rounds(DAY_SECONDS)
-    with patch.object(world.asks, "_ask", AsyncMock(return_value=Answer.SILENCE)):
+    with patch.object(world.asks, "_ask", AsyncMock(return_value=ChallengeResult.SILENCE)):
         await world.asks.rounds(1800)
     world.alice.writer.append_store(
         world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=one) for one in versions])
@@ -321,12 +321,12 @@ async def test_silence_adds_up_over_days_with_a_home_that_is_off_at_night(
     await world.asks.rounds(1)
     world.asks.there[BOB] = set(world.bob_states(5))
     await world.asks.rounds(DAY_SECONDS)
-    ask = AsyncMock(return_value=Answer.SILENCE)
+    ask = AsyncMock(return_value=ChallengeResult.SILENCE)
     with patch.object(AliceAsks, "_ask", ask):
         for day in range(3):
             assert not failed_members(world.alice.writer)
             if answers_once and day == 1:
-                ask.side_effect = chain([Answer.SHOWN], repeat(Answer.SILENCE))
+                ask.side_effect = chain([ChallengeResult.SHOWN], repeat(ChallengeResult.SILENCE))
             for _ in range(10):
                 await world.asks.rounds(3600)
             with patch.object(world.asks, "present", set if off == BOB else world.asks.present):

@@ -18,7 +18,7 @@ from support.writing import Events
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.feeds.gossip_transport import GossipDial
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.discovery import FIRST_PAUSE_SECONDS, HINTS_PER_SOURCE, LAST_PAUSE_SECONDS, Discovery
@@ -54,7 +54,7 @@ class Alice:
         self.catalog = federation.catalogs["alice"]
         self.peer_directory = PeerDirectory(self.catalog.reader, {}, self._save)
         self.events = Events()
-        calls = calls_by_grpc(self, self.peer_directory, Paths(ManualClock()))
+        calls = calls_by_grpc(self, self.peer_directory, PathTable(ManualClock()))
         self.dial = GossipDial(calls, self.finder, self.events, ManualClock())
         self.at: set[str] = set()
         self.liars: set[str] = set()

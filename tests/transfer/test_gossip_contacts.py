@@ -14,7 +14,7 @@ from support.catalogs import TestFederation
 from support.memory import tmp_path as tmp_path
 
 from collective.core.address import FederatedAddress
-from collective.gossip import LAN, Self
+from collective.gossip import LAN, LocalMember
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.wire import control_pb2
 from collective.wire.gossip_pb2 import SignedGossip
@@ -35,7 +35,7 @@ def driver(federation: TestFederation, monkeypatch: pytest.MonkeyPatch) -> Any:
     alice = federation.catalogs["alice"]
     parts: Any = SimpleNamespace(
         catalog=alice,
-        own=Self(FederatedAddress("coord", alice.own_domain)),
+        own=LocalMember(FederatedAddress("coord", alice.own_domain)),
         settings=LAN,
         sign=None,
         keys=SimpleNamespace(verify=None),

@@ -12,7 +12,7 @@ from support.nodes import World
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import Beginning, RelayService
+from collective.transfer.nodes.relay import ChunkPrefix, RelayService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
@@ -51,7 +51,9 @@ async def test_reads_of_a_hung_disk_leave_the_shared_threads_free() -> None:
     """A coordinator needs them for its status. Its other disks are read meanwhile."""
     answers = threading.Event()
     relay = RelayService(Mock(), Mock(), Mock(), Mock(monotonic=float), disks=Mock(folder_of=str))
-    hung, good = ([Beginning(Mock(address=Mock(local_part=name)), Mock(size_bytes=1), 1)] for name in ("hung", "good"))
+    hung, good = (
+        [ChunkPrefix(Mock(address=Mock(local_part=name)), Mock(size_bytes=1), 1)] for name in ("hung", "good")
+    )
 
     def read(folder: str, wanted: object) -> object:
         return (folder == "good" or answers.wait(5)) and [(b"list", b"bytes")]

@@ -16,7 +16,7 @@ from support.writing import Events
 from collective.catalog import datastores, maintenance
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
-from collective.core.versions import Spoken
+from collective.core.versions import VersionRange
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net.calls import PEER_CONNECT, PeerMethod
 from collective.net.methods import Caller
@@ -160,7 +160,7 @@ async def test_versions_that_do_not_meet_are_told(homes: tuple[Home, Home], monk
     assert bob.asked == 1
     (told,) = alice.events.named("peer.refused")
     assert "control versions 2-3, this side 1-1" in str(told["reason"])
-    monkeypatch.setattr("collective.transfer.peers.handshake.CONTROL", Spoken("control", 2, 1))
+    monkeypatch.setattr("collective.transfer.peers.handshake.CONTROL", VersionRange("control", 2, 1))
     alice.lives[BOB] = 2
     await alice.handshakes.tick()
     assert len(alice.events.named("peer.refused")) == 1, "2 and 2-3 have 2 in common"

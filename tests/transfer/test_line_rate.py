@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from collective.core.sizes import KIB, MIB
-from collective.transfer.content.line_rate import LineRate, Question
+from collective.transfer.content.line_rate import LineRate, RequestSample
 
 STEP_BYTES = 256 * KIB
 
@@ -14,7 +14,7 @@ def under_way(bytes_per_second: float, round_trip_seconds: float, answers: int =
     """The most that a home's line has to carry once as much is asked for as may be. Answers come one after the other;
     one with a lost packet is late, and holds up those behind it."""
     rate, now, free_at, held_until, limits = LineRate(), 0.0, 0.0, 0.0, []
-    asked: list[tuple[Question, float]] = []  # and when it is here
+    asked: list[tuple[RequestSample, float]] = []  # and when it is here
     for number in range(1, answers):
         while len(asked) * STEP_BYTES < rate.ahead_bytes:
             free_at = max(free_at, now + round_trip_seconds) + STEP_BYTES / bytes_per_second

@@ -19,7 +19,7 @@ from collective.core.errors import Full, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.net.data.connection import DataConnection
 from collective.net.data.requests import DataReply
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.nodes.absent_nodes import holding_for_certain, holding_lately
 from collective.transfer.nodes.directory import NodeDirectory, reachable_addresses
@@ -122,7 +122,7 @@ async def test_a_place_that_was_long_silent_is_not_dialled_again_at_once() -> No
         clock.advance(3.0 if place == "black-hole:1" else 0.0)
         raise Unreachable(f"{place} does not answer")
 
-    pool = ConnectionPool(slow, clock, Paths(clock))
+    pool = ConnectionPool(slow, clock, PathTable(clock))
     node = control_pb2.NodeLocation(
         address="node-01@alice.media.collective", lane_addresses=["black-hole:1", "refuses:1"]
     )

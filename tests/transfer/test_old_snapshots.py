@@ -10,13 +10,13 @@ import pytest
 from support.catalogs import TestFederation, a_layout, operation_id, put, put_film, tree_of
 from support.memory import tmp_path as tmp_path
 
-from collective.catalog import Offer, datastores, holdings
+from collective.catalog import OfferedSnapshot, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.purge import purge
 from collective.catalog.recovery.new_epochs import open_epoch
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
@@ -60,7 +60,7 @@ class Homes(SnapshotTaker):
         self.bob.writer.member_responses.heads[ALICE, store] = base.seq
         return base.seq
 
-    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
+    async def _fetch(self, offer: OfferedSnapshot, peer: str, *, encrypted: bool) -> None:
         place = offer.store_id, offer.base.seq
         blocks = list(blocks_here(self.alice.database, *place, encrypted=encrypted))
         if not blocks or (encrypted and not self.alice.reader.may_read(BOB, offer.store_id, 0)):
@@ -393,7 +393,7 @@ async def test_unknown_chunks_stay_while_a_snapshot_is_missing_until_a_purge(hom
     """They may be the last copies of a removed member's files."""
 
     def held_back_bytes() -> int:
-        chunks, found = ChunkIndex(), Unneeded()
+        chunks, found = ChunkIndex(), Garbage()
         chunks.add(b"c" * 32, 100)
         list(find_unneeded(homes.bob.writer, chunks, set(), found, ()))
         return found.held_back_bytes

@@ -11,7 +11,7 @@ from support.clocks import ManualClock
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.peers import path_checks
 from collective.transfer.peers.path_checks import PROBE_SECONDS, PathProbes
 
@@ -22,7 +22,7 @@ LAN, WAN, VPN = "192.168.1.10:8002", "bob.example.org:8002", "100.64.0.7:8002"
 async def test_each_path_has_a_latency_or_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The one in use tells it by itself, and lines cost other homes something: neither is asked."""
     clock, asked, rounds = ManualClock(), Counter[str](), 0
-    paths = Paths(clock)
+    paths = PathTable(clock)
     ways = paths.to(FederatedAddress("coord", BOB))
     ways.order([LAN, WAN, VPN, "forwarded/data"])
     ways.answered(LAN, 0.001)

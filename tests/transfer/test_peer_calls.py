@@ -19,7 +19,7 @@ from collective.identity import ComponentKind
 from collective.net.calls import SUBMIT
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import for_member
 from collective.transfer.peers.client import PeerCalls
@@ -58,7 +58,7 @@ class Owner:
         )
         dial, peer_directory = cast(Any, self.dial), SimpleNamespace(endpoints=self.endpoints)
         self.clock = ManualClock()
-        paths = Paths(self.clock, is_current=lambda domain: is_current)
+        paths = PathTable(self.clock, is_current=lambda domain: is_current)
         self.pool = ConnectionPool(dial, self.clock, paths)
         channels = SimpleNamespace(unary=self.call_by_grpc, first_place=self.first_place)
         self.calls = PeerCalls(lambda: channels, cast(Any, peer_directory), paths, self.pool)

@@ -10,9 +10,9 @@ import pytest
 
 from collective.transfer.replicas.questions import (
     DAY_SECONDS,
-    Answer,
+    Challenge,
+    ChallengeResult,
     Examination,
-    Question,
     draw_questions,
     questions_due,
 )
@@ -25,7 +25,7 @@ def copies(random: Random, count: int = 1000) -> Copies:
     return {(b"store", random.randbytes(16)): random.choice([300_000] * 20 + [8 << 30]) for _ in range(count)}
 
 
-def examine(held: Copies, answer: Callable[[Question], Answer], random: Random, days: int = 1) -> Examination:
+def examine(held: Copies, answer: Callable[[Challenge], ChallengeResult], random: Random, days: int = 1) -> Examination:
     """One round of questions, with time passing."""
     questions = draw_questions(
         held.items(), len(held), sum(held.values()), questions_due(0, days * DAY_SECONDS), random
@@ -45,7 +45,7 @@ def test_one_copy_in_a_hundred_is_missed_within_a_month() -> None:
         random = Random(seed)
         held = copies(random)
         gone = set(random.sample(sorted(held), len(held) // 100))
-        has = lambda question, gone=gone: Answer.MISSING if question.version in gone else Answer.SHOWN  # noqa: E731
+        has = lambda question, gone=gone: ChallengeResult.MISSING if question.version in gone else ChallengeResult.SHOWN  # noqa: E731
         found += any(examine(held, has, random).missing for _ in range(30))
     assert found >= 95
 
@@ -53,8 +53,8 @@ def test_one_copy_in_a_hundred_is_missed_within_a_month() -> None:
 def test_who_lost_all_fails_at_once_and_who_has_all_never_does() -> None:
     random = Random(1)
     held = copies(random)
-    assert examine(held, lambda question: Answer.MISSING, random).has_failed
-    honest = examine(held, lambda question: Answer.SHOWN, random, days=400)
+    assert examine(held, lambda question: ChallengeResult.MISSING, random).has_failed
+    honest = examine(held, lambda question: ChallengeResult.SHOWN, random, days=400)
     assert (honest.asked, honest.missing, honest.has_failed) == (480, {}, False)
 
 
@@ -62,10 +62,12 @@ def test_who_shows_only_what_he_may_have_read_elsewhere_fails() -> None:
     """A film that is being watched proves nothing, and is no reproach."""
     random = Random(3)
     held = copies(random)
-    assert examine(held, lambda question: Answer.BORROWED, random).has_failed
+    assert examine(held, lambda question: ChallengeResult.BORROWED, random).has_failed
     watched = set(list(held)[:50])
     assert not examine(
-        held, lambda question: Answer.BORROWED if question.version in watched else Answer.SHOWN, random
+        held,
+        lambda question: ChallengeResult.BORROWED if question.version in watched else ChallengeResult.SHOWN,
+        random,
     ).has_failed
 
 
@@ -73,18 +75,22 @@ def test_a_miss_counts_when_it_is_repeated_and_silence_never() -> None:
     """A disk that hung once, and a line that breaks in the middle."""
     random = Random(2)
     held = copies(random)
-    times: Counter[Question] = Counter()
+    times: Counter[Challenge] = Counter()
 
-    def hangs_once(question: Question) -> Answer:
+    def hangs_once(question: Challenge) -> ChallengeResult:
         times[question] += 1
-        return random.choice([Answer.MISSING, Answer.SILENCE]) if times[question] == 1 else Answer.SHOWN
+        return (
+            random.choice([ChallengeResult.MISSING, ChallengeResult.SILENCE])
+            if times[question] == 1
+            else ChallengeResult.SHOWN
+        )
 
     examination = examine(held, hangs_once, random)
     assert (examination.asked, examination.missing) == (32, {})
-    silent = Examination(deque([Question((b"store", b"film"), 0.5)]))
+    silent = Examination(deque([Challenge((b"store", b"film"), 0.5)]))
     assert silent.next(0.0) == silent.next(0.0)
-    for answer in (Answer.MISSING, Answer.SILENCE):
-        question = silent.next(1200.0 * (answer is Answer.SILENCE))
+    for answer in (ChallengeResult.MISSING, ChallengeResult.SILENCE):
+        question = silent.next(1200.0 * (answer is ChallengeResult.SILENCE))
         assert question is not None
         silent.note(question, answer, 0.0)
     assert silent.next(3601.0) is None
@@ -93,12 +99,12 @@ def test_a_miss_counts_when_it_is_repeated_and_silence_never() -> None:
 
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_copy_stated_anew_while_it_is_asked_for_again_takes_no_other_question_along(others: int) -> None:
-    film, photos = Question((b"store", b"film"), 0.5), [Question((b"store", b"photo"), 0.5)] * others
+    film, photos = Challenge((b"store", b"film"), 0.5), [Challenge((b"store", b"photo"), 0.5)] * others
     examination = Examination(deque([film, *photos]))
-    examination.note(film, Answer.MISSING, 0.0)
+    examination.note(film, ChallengeResult.MISSING, 0.0)
     assert examination.next(1200.0) == film
     examination.admit([film.version])
-    assert not examination.note(film, Answer.SHOWN, 1200.0)
+    assert not examination.note(film, ChallengeResult.SHOWN, 1200.0)
     assert (examination.asked, [*examination.waiting], examination.missing) == (1, photos, {film.version: 0.5})
 
 

@@ -22,10 +22,10 @@ from collective.net.calls import NODE_STATUS, READ
 from collective.net.data.connection import DataConnection
 from collective.net.data.server import DataServer
 from collective.net.methods import Caller, answered_by_release
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.holder import ConnectionPool, Holder
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import Beginning, RelayService, relay_handlers
+from collective.transfer.nodes.relay import ChunkPrefix, RelayService, relay_handlers
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 BLOCKED = "127.0.0.1:1"  # nothing listens there
@@ -50,7 +50,7 @@ class RelayWorld(World):
         self.register(node)
         disks = DiskReader(list, lambda name: node.folder if self.is_local else None)
         self.service = RelayService(
-            self.directory, ConnectionPool(dial, CLOCK, Paths(CLOCK)), node.policy, CLOCK, disks=disks
+            self.directory, ConnectionPool(dial, CLOCK, PathTable(CLOCK)), node.policy, CLOCK, disks=disks
         )
         self.server = DataServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
@@ -139,7 +139,7 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
     ) -> control_pb2.OpenVersionReply:
         assert with_content
         opened = await world.open(holder, store_id, version_id)
-        wanted = [Beginning(*world.directory.all(), chunk, 2)]
+        wanted = [ChunkPrefix(*world.directory.all(), chunk, 2)]
         ((opened.hashes, opened.sealed),) = await world.service.read_beginnings("carol.media.collective", wanted)
         if damaged:
             opened.sealed = bytes(len(opened.sealed))

@@ -29,7 +29,7 @@ from collective.net.paths import connector
 from collective.net.paths.hole_punching import receive_address
 from collective.transfer.peers import reverse_client, reverse_server
 from collective.transfer.peers.reverse_client import QUIET_READER_SECONDS, READER_BYTES, ReverseClient
-from collective.transfer.peers.reverse_server import Pace, ReverseServer
+from collective.transfer.peers.reverse_server import RateLimiter, ReverseServer
 from collective.wire import lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -106,7 +106,7 @@ async def port() -> AsyncIterator[DataPort]:
 
 @pytest.fixture
 async def alice(port: DataPort) -> AsyncIterator[ReverseServer]:
-    made = ReverseServer(port.arrivals, Pace(10_000_000, ManualClock()), SILENT)
+    made = ReverseServer(port.arrivals, RateLimiter(10_000_000, ManualClock()), SILENT)
     yield made
     await made.close()
 
@@ -195,7 +195,7 @@ async def test_who_may_not_ask(port: DataPort, alice: ReverseServer) -> None:
         await alice.forward(caller(f"coord@{CAROL}"), asked)
     line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
-    alice.pace = Pace(0, ManualClock())
+    alice.pace = RateLimiter(0, ManualClock())
     with pytest.raises(Refused, match="forwards nothing"):
         await alice.forward(caller(f"coord@{CAROL}"), asked)
     assert not line.asked
@@ -249,7 +249,7 @@ async def test_half_open_connections_have_a_limit() -> None:
 
 async def test_a_tunnel_leads_only_to_a_registered_node(port: DataPort, alice: ReverseServer) -> None:
     carol, node = caller(f"coord@{CAROL}"), f"node-02@{ALICE}"
-    alice.pace = Pace(0, ManualClock())
+    alice.pace = RateLimiter(0, ManualClock())
     with socket.create_server(("127.0.0.1", 0)) as listener:
         place = f"127.0.0.1:{listener.getsockname()[1]}"
         alice.node_places = lambda address: [place] if address == node else []
@@ -272,7 +272,7 @@ async def test_forwarding_keeps_to_its_rate(monkeypatch: pytest.MonkeyPatch) -> 
         clock.advance(seconds)
 
     monkeypatch.setattr(reverse_server.asyncio, "sleep", sleep)
-    pace = Pace(1_000_000, clock)
+    pace = RateLimiter(1_000_000, clock)
     for _ in range(100):
         await pace(100_000)
     assert 9 < clock.monotonic() <= 10

@@ -16,7 +16,7 @@ from collective.core.errors import Misconfigured, Unreachable
 from collective.core.layout import ChunkReference, encode_page
 from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
-from collective.transfer.content.upload import ChunkSink, Uploaded, upload_whole
+from collective.transfer.content.upload import ChunkSink, UploadResult, upload_whole
 from collective.transfer.nodes.absent_nodes import holding_lately
 from collective.transfer.nodes.client import CALL_TIMEOUT_SECONDS
 from collective.transfer.nodes.directory import START_SECONDS
@@ -101,11 +101,11 @@ async def test_a_file_is_whole_without_the_node_that_died_in_its_middle(home: Ho
     large = memoryview(bytes(300_000))
     home.nodes[0].capacity_bytes = home.nodes[1].capacity_bytes = 1_000_000
 
-    async def send(client: ChunkSink) -> Uploaded:
+    async def send(client: ChunkSink) -> UploadResult:
         await client.send(b"a", large)
         home.nodes[0].silent = True
         await client.send(b"b", large)
-        return Uploaded(feed_pb2.Layout(), [], [], 0)
+        return UploadResult(feed_pb2.Layout(), [], [], 0)
 
     await upload_whole(home.client, send)
     assert home.nodes[1].chunks.keys() == {b"a", b"b"}
@@ -115,11 +115,11 @@ async def test_a_file_is_whole_without_the_node_that_died_in_its_middle(home: Ho
 async def test_a_file_of_small_chunks_is_whole_without_the_disk_that_broke_in_its_middle(home: Home) -> None:
     """Its node lives on, and lists the first chunk."""
 
-    async def send(client: ChunkSink) -> Uploaded:
+    async def send(client: ChunkSink) -> UploadResult:
         await client.send(b"a", CHUNK)
         home.nodes[0].is_disk_broken = True
         await client.send(b"b", CHUNK)
-        return Uploaded(feed_pb2.Layout(), [], [], 0)
+        return UploadResult(feed_pb2.Layout(), [], [], 0)
 
     await upload_whole(home.client, send)
     assert home.nodes[1].chunks.keys() == {b"a", b"b"}

@@ -19,10 +19,10 @@ from support.memory import tmp_path as tmp_path
 from collective.admission import LeaveService, RemovalService
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
-from collective.catalog.proofs import Examined, note_examined
+from collective.catalog.proofs import ExaminedMember, note_examined
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
 from collective.catalog.retention import overflow, pins, popular
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
@@ -33,7 +33,7 @@ from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import rebalancing
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.rebalancing import Rebalancer
@@ -446,7 +446,7 @@ async def test_a_copy_that_is_still_there_brings_back_the_last_one(world: World)
     await world.days_pass(world.carol, 9)
     assert set(world.disks[CAROL].chunks) == world.chunks
     nothing: Any = None
-    assert Elsewhere(world.alice, nothing, nothing, nothing).holders(version, partial_too=True) == [BOB, CAROL]
+    assert RemoteCopies(world.alice, nothing, nothing, nothing).holders(version, partial_too=True) == [BOB, CAROL]
 
 
 async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(world: World) -> None:
@@ -572,7 +572,7 @@ async def test_a_file_that_left_stays_away_when_another_home_loses_its_copy(worl
     assert world.alice.reader.placed_members(world.store, gone) == [BOB, CAROL]
     assert copies_to_send(world.alice) == [(world.store, gone, BOB)]
     nothing: Any = None
-    forwarding = Elsewhere(world.alice, nothing, nothing, nothing)
+    forwarding = RemoteCopies(world.alice, nothing, nothing, nothing)
     assert forwarding.may_send((world.store, gone), BOB)
     assert not forwarding.may_send((world.store, world.versions[1]), BOB), "it is sent from here"
 
@@ -704,7 +704,7 @@ async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) ->
     (first,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
     (page,) = world.layout(first).pages
     alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=first)]))
-    found = Unneeded()
+    found = Garbage()
     list(find_unneeded(alice.writer, ChunkIndex(), set(), found, ()))
     (second,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
     list(note_done(alice.writer, found, lambda chunk_id: False))
@@ -925,7 +925,7 @@ async def test_two_files_use_two_holders_unless_one_is_much_slower(
 ) -> None:
     catalog = Mock(reader=Mock(holders=lambda *_: [BOB, CAROL], partial_holders=lambda *_: []))
     catalog.clock.monotonic.return_value = 0.0
-    elsewhere, chunk, asked = Elsewhere(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
+    elsewhere, chunk, asked = RemoteCopies(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
 
     async def read(source, *place):
         asked.append(source.holder.domain)
@@ -1012,7 +1012,7 @@ async def test_a_holder_that_is_back_does_not_wait_for_the_others(world: World) 
 async def test_a_holder_that_is_away_costs_a_pass_one_timeout(world: World) -> None:
     at_bob, at_carol = lose_files_of_two_holders(world, 3)
     care = repair(world)
-    care.away, care.elsewhere = {BOB}, Elsewhere(world.alice, Mock(), Mock(), Mock())
+    care.away, care.elsewhere = {BOB}, RemoteCopies(world.alice, Mock(), Mock(), Mock())
     care._pull = pull = AsyncMock(side_effect=Unreachable("no answer in time"))
     await care.tick(0)
     asked = {call.args[0][1] for call in pull.call_args_list}
@@ -1021,7 +1021,7 @@ async def test_a_holder_that_is_away_costs_a_pass_one_timeout(world: World) -> N
 
 def test_holders_that_answer_are_asked_first() -> None:
     catalog = Mock(reader=Mock(holders=lambda *version: [BOB, CAROL]))
-    assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]
+    assert RemoteCopies(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]
 
 
 async def test_a_new_datastore_is_compared_unless_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1112,7 +1112,7 @@ async def test_no_copy_is_deleted_for_one_that_is_not_confirmed(world: World, ca
     world.ask_for(1)
     await world.place()
     await world.days_pass(world.bob, 7)
-    note_examined(world.bob.writer, ALICE, Examined(0, failed=cause == "failed"))
+    note_examined(world.bob.writer, ALICE, ExaminedMember(0, failed=cause == "failed"))
     reply = control_pb2.PingReply(copies_unchecked=cause == "unchecked")
     call = AsyncMock(return_value=reply, side_effect=Unreachable("off") if cause == "no answer" else None)
     disk: Any = world.disks[BOB]

@@ -16,7 +16,7 @@ from collective.catalog import datastores, maintenance
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused
 from collective.net.methods import Caller
 from collective.transfer.feeds.rollback_recovery import RollbackRecovery
-from collective.transfer.feeds.sync import EntryServer, Pulled
+from collective.transfer.feeds.sync import EntryServer, PullResult
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -169,7 +169,7 @@ async def test_members_are_asked_whether_they_follow_new_epochs(
     """One that follows a second machine answers with its entries. Homes of the first release never confirm."""
     (federation.folder("alice") / "heads" / "recovered").touch()
     alice = federation.restart("alice")
-    taker = SimpleNamespace(pull=AsyncMock(return_value=Pulled(progress=False, complete=True, returned=confirms)))
+    taker = SimpleNamespace(pull=AsyncMock(return_value=PullResult(progress=False, complete=True, returned=confirms)))
     recovery = RollbackRecovery(alice, taker, None)  # type: ignore[arg-type]
     for seconds in (0.0, 100.0, 110.0, 1000.0):
         await recovery.tick(seconds)

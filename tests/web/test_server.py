@@ -16,7 +16,7 @@ from collective.core.errors import Conflict
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.http_service import HttpService
 from collective.net.paths.choice import Path, PathView
-from collective.web import Sources, listen_http
+from collective.web import StatusSources, listen_http
 from collective.web.server import is_own_name
 
 TOKEN = "the-token-of-the-link"
@@ -51,13 +51,13 @@ class World:
     async def report(self) -> Mapping[str, Any]:
         return REPORT
 
-    def sources(self) -> Sources:
+    def sources(self) -> StatusSources:
         paths = [
             ("bob.media.collective", PathView(Path("lan", "192.168.1.10:8001"), True, 0.002, 0, 0.0, True)),
             ("bob.media.collective", PathView(Path("vpn", "100.64.0.7:8001"), False, 0.03, 1, 9.0, False)),
             ("bob.media.collective", PathView(Path("forwarded", "forwarded/calls"), False, None, 0, 0.0)),
         ]
-        return Sources(
+        return StatusSources(
             self.report, lambda: self.not_ready, lambda: TOKEN, self.report, lambda: 0.0, dict, lambda: paths, dict
         )
 

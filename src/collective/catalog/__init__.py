@@ -22,7 +22,7 @@ from collective.catalog.models import DataStore, HeldHere, Inline, Member, Missi
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.return_entries import SupersededEntries
 from collective.catalog.snapshots.create import public_snapshot_key
-from collective.catalog.snapshots.offers import Offer
+from collective.catalog.snapshots.offers import OfferedSnapshot
 from collective.catalog.state.members import signing_public_key
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
@@ -39,7 +39,7 @@ __all__ = [
     "Member",
     "MissingCopy",
     "Node",
-    "Offer",
+    "OfferedSnapshot",
     "Overlay",
     "OwnKeys",
     "Reader",

@@ -50,7 +50,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     """
     with writer.database.change():
         new = _begun(writer, old) or _begin(writer, old, path, now)
-    for _ in chain([None], _Copying(writer, old, new).all()):
+    for _ in chain([None], _TreeCopier(writer, old, new).all()):
         yield
         if writer.reader.store(new.feed_id).is_deleted:
             raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
@@ -191,7 +191,7 @@ def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[
 
 
 @dataclass
-class _Copying:
+class _TreeCopier:
     """Brings the tree of one DataStore into another, by folders; numbers stay, and what is there is passed over."""
 
     writer: FeedWriter

@@ -66,7 +66,7 @@ _IN_PART = (
     " LEFT JOIN missing_copies m ON m.domain = p.domain AND m.feed_id = p.feed_id AND m.seq = v.seq"
     " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND p.version_id BETWEEN ?3 AND ?4 GROUP BY p.version_id"
 )
-# these by part and `Spread` in a tree (?2), with what `Copies` has of them. A released version can stay in the history
+# these by part and `ReplicaSet` in a tree (?2), with their totals. A released version can stay in the history
 # for a while. LIMIT keeps SQLite from counting a version's files three times. Without `tree` the files of all trees are
 # counted, by an index alone: five times faster
 _VERSIONS = (
@@ -90,7 +90,7 @@ _DATED_BETWEEN = "SELECT 1 FROM inodes WHERE store = ? AND ctime_ns >= ? AND cti
 _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 
-class Spread(NamedTuple):
+class ReplicaSet(NamedTuple):
     """The domains of the members that hold a version, and of those that are to and do not. `is_live`: a file has it, or
     had it and can have it again."""
 
@@ -100,9 +100,9 @@ class Spread(NamedTuple):
 
 
 @dataclass(slots=True)
-class Copies:
-    """The versions with one `Spread`, and their plain bytes if a member lacks them; `files` that have one of them now;
-    when the newest of these was changed (nanoseconds since 1970, None: not asked for, or no file)."""
+class ReplicaSetTotals:
+    """The versions with one `ReplicaSet`, and their plain bytes if a member lacks them; `files` that have one of them
+    now; when the newest of these was changed (nanoseconds since 1970, None: not asked for, or no file)."""
 
     versions: int = 0
     lacking_bytes: int = 0
@@ -116,7 +116,7 @@ class StoreCounts:
 
     files: int
     size_bytes: int
-    copies: Mapping[Spread, Copies]
+    copies: Mapping[ReplicaSet, ReplicaSetTotals]
     newest_small_ns: int | None
 
     def versions_with_fewer(self, copies: int, members: Iterable[str]) -> int:
@@ -152,11 +152,11 @@ class StoreCounts:
         return newest / 1e9 if newest is not None else None
 
 
-_Group = tuple[Spread, int, int, int, int | None]  # and what `Copies` has
+_Group = tuple[ReplicaSet, int, int, int, int | None]  # and what `ReplicaSetTotals` has
 
 
 @dataclass
-class _Known:
+class _CachedCounts:
     """What was counted of a DataStore, in parts; `counts`: all of it, until something changes."""
 
     tree: int
@@ -180,7 +180,7 @@ class FileCounts:
         self._database = database
         self._clock = clock
         self._asking = threading.Lock()
-        self._known: dict[bytes, _Known] = {}
+        self._known: dict[bytes, _CachedCounts] = {}
         self._marks_lock = threading.Lock()
         self._touched: defaultdict[bytes | int, set[bytes | int]] = defaultdict(set)  # committed; by feed id or tree
         self._changing: set[tuple[bytes | int, bytes | int]] = set()  # by the transaction under way
@@ -202,7 +202,7 @@ class FileCounts:
             if known is not None and not self._move_limit(known, until_ns):
                 known = None
             if known is None or known.tree != tree or with_times > known.with_times:
-                known = _Known(tree, with_times, until_ns)
+                known = _CachedCounts(tree, with_times, until_ns)
                 self._count_versions(store_id, known, None)
                 self._count_inodes(known, None)
             elif in_store or in_tree:
@@ -249,13 +249,13 @@ class FileCounts:
 
     # ------------------------------------------------------------ counting
 
-    def _move_limit(self, known: _Known, until_ns: int) -> bool:
+    def _move_limit(self, known: _CachedCounts, until_ns: int) -> bool:
         """Whether what was counted holds with this limit too: no file is dated between the two."""
         between = sorted((known.until_ns, until_ns))
         is_moved, known.until_ns = known.until_ns != until_ns, until_ns
         return not (is_moved and known.with_times and self._database.has(_DATED_BETWEEN, known.tree, *between))
 
-    def _count_versions(self, store_id: bytes, known: _Known, parts: Collection[bytes | int] | None) -> None:
+    def _count_versions(self, store_id: bytes, known: _CachedCounts, parts: Collection[bytes | int] | None) -> None:
         """Those parts anew; None: all."""
         values = (store_id, known.tree)
         when = _NEWEST.format(known.until_ns) if known.with_times else "NULL"
@@ -277,7 +277,7 @@ class FileCounts:
             group = shared_spread(holders, lacking, is_live), versions, size_bytes, files, newest
             known.versions[part] = (*known.versions.get(part, ()), group)
 
-    def _count_inodes(self, known: _Known, parts: Collection[bytes | int] | None) -> None:
+    def _count_inodes(self, known: _CachedCounts, parts: Collection[bytes | int] | None) -> None:
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.inodes) // 8):
             rows = self._database.rows(_INODES.format(which="", until=known.until_ns), known.tree)
             known.inodes.clear()
@@ -291,12 +291,12 @@ class FileCounts:
         for number, files, size_bytes, newest in rows:
             known.inodes[number] = files, int(size_bytes), newest
 
-    def _sum(self, known: _Known) -> StoreCounts:
-        copies: defaultdict[Spread, Copies] = defaultdict(Copies)
+    def _sum(self, known: _CachedCounts) -> StoreCounts:
+        copies: defaultdict[ReplicaSet, ReplicaSetTotals] = defaultdict(ReplicaSetTotals)
 
         @cache
-        def group_of(spread: Spread) -> Copies:
-            return copies[Spread(spread.holders - known.removed, spread.lacking - known.removed, spread.is_live)]
+        def group_of(spread: ReplicaSet) -> ReplicaSetTotals:
+            return copies[ReplicaSet(spread.holders - known.removed, spread.lacking - known.removed, spread.is_live)]
 
         for spread, versions, size_bytes, files, newest in chain.from_iterable(known.versions.values()):
             group = group_of(spread)
@@ -313,8 +313,8 @@ class FileCounts:
         )
 
 
-def _spread(holders: str, lacking: str, is_live: bool) -> Spread:
-    return Spread(frozenset(holders.split()), frozenset(lacking.split()), bool(is_live))
+def _spread(holders: str, lacking: str, is_live: bool) -> ReplicaSet:
+    return ReplicaSet(frozenset(holders.split()), frozenset(lacking.split()), bool(is_live))
 
 
 def _newest(times: Iterable[int | None]) -> int | None:

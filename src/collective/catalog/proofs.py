@@ -19,7 +19,7 @@ Version = tuple[bytes, bytes]
 """(store id, version id)."""
 
 
-class Examined(NamedTuple):
+class ExaminedMember(NamedTuple):
     """A member whose copies are examined: up to when questions were asked (seconds since 1970), and whether so many
     copies were missing then that none of them counts."""
 
@@ -27,16 +27,16 @@ class Examined(NamedTuple):
     failed: bool
 
 
-class Unproven(NamedTuple):
+class UnprovenCopy(NamedTuple):
     """A copy that a member states, and that does not count; `missed_at`: the place in the version that was missing."""
 
     version: Version
     missed_at: float | None
 
 
-def examined_members(writer: FeedWriter) -> dict[str, Examined]:
+def examined_members(writer: FeedWriter) -> dict[str, ExaminedMember]:
     rows = writer.database.rows("SELECT domain, asked_until_ms, failed FROM examined_members")
-    return {domain: Examined(until / 1000, bool(failed)) for domain, until, failed in rows}
+    return {domain: ExaminedMember(until / 1000, bool(failed)) for domain, until, failed in rows}
 
 
 def unproven_members(writer: FeedWriter) -> frozenset[str]:
@@ -52,7 +52,7 @@ def failed_members(writer: FeedWriter) -> frozenset[str]:
     return frozenset(writer.database.column("SELECT domain FROM examined_members WHERE failed"))
 
 
-def note_examined(writer: FeedWriter, domain: str, examined: Examined) -> None:
+def note_examined(writer: FeedWriter, domain: str, examined: ExaminedMember) -> None:
     """Keep how a member did, and forget copies that are not to be there any more."""
     with writer.database.change():
         writer.database.execute(
@@ -75,7 +75,7 @@ def note_silent(writer: FeedWriter, domain: str, seconds: float) -> None:
     writer.database.set_meta(_SILENT + domain, round(seconds * 1000))
 
 
-def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int) -> list[Unproven]:
+def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int) -> list[UnprovenCopy]:
     """Those that a member states, in order, past one of them."""
     rows = writer.database.rows(
         "SELECT u.feed_id, u.version_id, u.missed_at FROM unproven_copies u JOIN versions v USING (feed_id, version_id)"
@@ -87,7 +87,7 @@ def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int)
         *after,
         limit,
     )
-    return [Unproven((store, version), at) for store, version, at in rows]
+    return [UnprovenCopy((store, version), at) for store, version, at in rows]
 
 
 def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb2.Placement]) -> None:

@@ -18,11 +18,11 @@ _syscall = ctypes.PyDLL(None, use_errno=True).syscall  # it does not wait, so ot
 _is_known = True  # to this kernel, and allowed by the container that the process runs in
 
 
-class _How(ctypes.Structure):
+class _OpenHow(ctypes.Structure):
     _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
 
 
-_HOW = _How(os.O_RDONLY | os.O_CLOEXEC, 0, _RESOLVE_CACHED)
+_HOW = _OpenHow(os.O_RDONLY | os.O_CLOEXEC, 0, _RESOLVE_CACHED)
 
 
 def open_cached(path: str) -> int | None:
@@ -35,7 +35,7 @@ def open_cached(path: str) -> int | None:
         ctypes.c_long(_AT_FDCWD),
         ctypes.c_char_p(os.fsencode(path)),
         ctypes.byref(_HOW),
-        ctypes.c_size_t(ctypes.sizeof(_How)),
+        ctypes.c_size_t(ctypes.sizeof(_OpenHow)),
     )
     if descriptor >= 0:
         return descriptor

@@ -12,7 +12,7 @@ SAVED_SECONDS = 10.0  # after a pause, at most so much reading is caught up with
 
 
 @dataclass(frozen=True)
-class Finding:
+class ScrubFailure:
     """A chunk that did not pass. It is set aside, where the disk allows that, and wanted from another copy."""
 
     chunk_id: bytes
@@ -35,7 +35,7 @@ class Scrubber:
     _last: float | None = None
     _allowance: float = 0.0
 
-    def tick(self, now: float, limit: int = 64) -> list[Finding]:
+    def tick(self, now: float, limit: int = 64) -> list[ScrubFailure]:
         """Check chunks while the allowance lasts, at most `limit` and not past the walk's end. `now` monotonic.
 
         Blocks on the disk: call it from a thread.
@@ -68,5 +68,5 @@ class Scrubber:
             except NotFound:
                 continue  # set aside by a reader meanwhile
             except CollectiveError as error:
-                findings.append(Finding(self.position, error.message))
+                findings.append(ScrubFailure(self.position, error.message))
         return findings

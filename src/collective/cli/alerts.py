@@ -12,7 +12,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.alert_senders import alert_senders
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
-from collective.health.alerts import Due
+from collective.health.alerts import DueAlerts
 
 
 @click.group()
@@ -35,7 +35,7 @@ def test(config_file: Path | None) -> None:
             'for a phone with the app ntfy: "alerts": {"webhooks": [{"type": "ntfy", "url": "https://ntfy.sh/TOPIC"}]}',
         )
     finding = Finding("note", "this is a test: alerts of this home arrive", "nothing is to be done", "test")
-    alert = write_alert(config.federation.member_domain, Due((finding,), ()))
+    alert = write_alert(config.federation.member_domain, DueAlerts((finding,), ()))
     rows = []
     for sender in senders:
         try:

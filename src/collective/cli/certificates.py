@@ -13,7 +13,7 @@ from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (
-    Written,
+    IssuedFiles,
     init_root,
     renew_component,
     request_member,
@@ -140,7 +140,7 @@ def sign_component_command(
     _print_written([made], [carry] if directory != authority else [], address=made.subject)
 
 
-def _print_written(made: list[Written], next_steps: list[str], **about: str) -> None:
+def _print_written(made: list[IssuedFiles], next_steps: list[str], **about: str) -> None:
     """Print which files were written, for whom and until when. `about`: further keys for `--json`."""
     files = [str(path) for one in made for path in one.files]
     print_result({**about, "files": files, "not_after": [_day(one) for one in made if one.not_after]})
@@ -150,5 +150,5 @@ def _print_written(made: list[Written], next_steps: list[str], **about: str) -> 
     say_lines(next_steps)
 
 
-def _day(one: Written) -> str:
+def _day(one: IssuedFiles) -> str:
     return datetime.datetime.fromtimestamp(one.not_after, datetime.UTC).date().isoformat()

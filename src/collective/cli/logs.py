@@ -11,7 +11,7 @@ from collective.cli.arguments import current_folder
 from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_duration
-from collective.daemon.log_files import LEVELS, PROCESSES, Logged, LogTail
+from collective.daemon.log_files import LEVELS, PROCESSES, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
 
 FOLLOW_SECONDS = 0.5
@@ -54,7 +54,7 @@ def logs(
         moment = SystemClock().wall() - parse_duration(since)
         earliest = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(max(0.0, moment)))
 
-    def wanted(logged: Logged) -> bool:
+    def wanted(logged: LogLine) -> bool:
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest
 
     found = [logged for tail in tails for part in (tail.earlier(), tail.new()) for logged in part if wanted(logged)]
@@ -68,7 +68,7 @@ def logs(
                 _show(logged)
 
 
-def _show(logged: Logged) -> None:
+def _show(logged: LogLine) -> None:
     if wants_json():
         row = {"time": logged.time, "process": logged.process, "level": logged.level, "event": logged.event}
         print_json({**logged.fields, **row})

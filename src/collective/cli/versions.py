@@ -17,7 +17,7 @@ from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
-from collective.mount.writeback.described import Described
+from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 
 
@@ -228,5 +228,5 @@ def _unsent_dicts(journal: UnsentJournal) -> list[dict[str, object]]:
             "size_bytes": one.size_bytes,
             "mount": journal.directory,
         }
-        for one in journal.listed or [Described("change", "", "", 0, journal.reason, journal.hint)]
+        for one in journal.listed or [ChangeDescription("change", "", "", 0, journal.reason, journal.hint)]
     ]

@@ -30,7 +30,7 @@ def up_to(seconds: float) -> float:
     return math.floor((now + seconds) / step) * step - now
 
 
-class Pauses:
+class IdleBackoff:
     """The pauses of work that is done every second while there is something to do, and rarely otherwise.
 
     Several loops may share one. Call `end` when there is something to do again.

@@ -16,7 +16,7 @@ _WRITTEN = re.compile(r"(\d{1,9})-(\d{1,9})")
 
 
 @dataclass(frozen=True)
-class Spoken:
+class VersionRange:
     """Versions `oldest` to `newest` of a wire."""
 
     wire: str
@@ -42,6 +42,6 @@ class Spoken:
         self.check(newest=int(written[2]), oldest=int(written[1]))
 
 
-DATA_PROTOCOL = Spoken("lane")
-CONTROL = Spoken("control")
-GOSSIP = Spoken("gossip")
+DATA_PROTOCOL = VersionRange("lane")
+CONTROL = VersionRange("control")
+GOSSIP = VersionRange("gossip")

@@ -21,7 +21,7 @@ from collective.core.clock import Clock
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.daemon.garbage import GrowthWatch
-from collective.health.event_loop_lag import Holds
+from collective.health.event_loop_lag import LagStatistics
 from collective.wire import lane_pb2
 
 TICK_SECONDS = 0.025  # a hold is seen short by up to this; 40 looks a second cost 0.4 % of a processor
@@ -37,7 +37,7 @@ class LoopWatch:
     def __init__(self, clock: Clock, observer: Observer) -> None:
         self._clock = clock
         self._observer = observer
-        self._holds = Holds()
+        self._holds = LagStatistics()
 
     def report(self) -> lane_pb2.LoopHolds:
         """What was seen so far."""

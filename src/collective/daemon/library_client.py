@@ -26,7 +26,7 @@ from collective.net.calls import PING
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.responses import DataHandler
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
@@ -48,7 +48,7 @@ class ReadSide:
     reader: Reader
     peer_directory: PeerDirectory
     trust: TrustStore
-    paths: Paths
+    paths: PathTable
     coordinators: PeerCalls
     credentials: Credentials
     fetcher: Fetcher
@@ -137,7 +137,7 @@ async def open_read_side(
     reader = Reader.open(home.database, own_domain)
     trust = TrustStore(credentials.root, own_domain)
     trust.limit_to(home.trusted_domains())
-    paths = Paths(clock, rules=home.path_rules())
+    paths = PathTable(clock, rules=home.path_rules())
     saved_since, saved = home.peers_saved_since(), home.saved_peers()
     peer_directory = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current

@@ -67,7 +67,7 @@ def open_log_file(path: Path) -> io.FileIO:
 
 
 @dataclass(frozen=True)
-class Logged:
+class LogLine:
     """One line of a log. `time` as ISO 8601 in UTC; `event` "" for what is no event, whose text is in `fields`."""
 
     time: str
@@ -106,13 +106,13 @@ class LogTail:
     _time: str = ""
     _rest: bytes = field(default=b"", repr=False)
 
-    def earlier(self) -> Iterator[Logged]:
+    def earlier(self) -> Iterator[LogLine]:
         """What stands in the file before the present one."""
         with contextlib.suppress(OSError):
             for line in self.path.with_suffix(".log.1").read_bytes().splitlines():
                 yield self._parse(line)
 
-    def new(self) -> Iterator[Logged]:
+    def new(self) -> Iterator[LogLine]:
         """What was not read yet."""
         if self._file != (0, 0) and _name_of(self.path) != self._file:
             before = self.path.with_suffix(".log.1")
@@ -122,7 +122,7 @@ class LogTail:
             self._file, self._offset, self._rest = _name_of(self.path), 0, b""
         yield from self._read(self.path)
 
-    def _read(self, path: Path) -> Iterator[Logged]:
+    def _read(self, path: Path) -> Iterator[LogLine]:
         try:
             with path.open("rb") as file:
                 if file.seek(0, os.SEEK_END) < self._offset:  # emptied in place, as logrotate's copytruncate does
@@ -137,13 +137,13 @@ class LogTail:
             if line:
                 yield self._parse(line)
 
-    def _parse(self, line: bytes) -> Logged:
+    def _parse(self, line: bytes) -> LogLine:
         text = line.decode(errors="replace")
         with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
             fields = json.loads(text)
             self._time, event = str(fields.pop("time")), str(fields.pop("event"))
-            return Logged(self._time, self.process, event, fields)
-        return Logged(self._time, self.process, "", {"text": text})
+            return LogLine(self._time, self.process, event, fields)
+        return LogLine(self._time, self.process, "", {"text": text})
 
 
 def _name_of(path: Path) -> tuple[int, int]:

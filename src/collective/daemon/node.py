@@ -30,7 +30,7 @@ from collective.identity.trust import certified_key_hash
 from collective.net.data.dial import PATIENT_SECONDS, Dialer
 from collective.net.data.server import DataServer
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.service import NodeService, node_handlers
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -68,7 +68,7 @@ async def run_node(
     trust = TrustStore(credentials.root, own.member_domain)
     trust.add_member(credentials.member_ca)
     policy = NodePolicy(member_domain=own.member_domain)
-    dial = Dialer(credentials, trust, Paths(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
+    dial = Dialer(credentials, trust, PathTable(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
     coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
     places = fixed_places(coordinator) if coordinator else _search(home, credentials)
     registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)

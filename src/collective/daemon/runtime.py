@@ -22,7 +22,7 @@ from typing import IO, Any, TypeVar
 from collective.core.errors import CollectiveError
 from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
-from collective.daemon.log_files import LogFile, Logged
+from collective.daemon.log_files import LogFile, LogLine
 from collective.daemon.service_manager import feed_watchdog, notify_service_manager
 from collective.net.event_loop import EventLoop
 
@@ -67,7 +67,7 @@ class LogObserver(Observer):
             if not self._for_people:
                 print(f"{text}\n", end="", file=self._stream, flush=True)  # one write: threads and children share it
             elif severity in ("warning", "error"):
-                print(f"{severity}: {printable(Logged('', '', name, fields).text)}", file=self._stream, flush=True)
+                print(f"{severity}: {printable(LogLine('', '', name, fields).text)}", file=self._stream, flush=True)
         if self._kept is not None:
             self._kept.write(text)
 
@@ -91,7 +91,7 @@ def _event_line(name: str, severity: Severity, fields: Mapping[str, Field]) -> s
     return json.dumps({"time": now, "event": name, **fields, "severity": severity}, default=str)
 
 
-class Writer:
+class WriterThread:
     """The one thread on which the catalogue is changed; changes run in the order they were asked for."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from collective.core.file_locks import is_locked, locked_file
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
-from collective.mount.writeback.described import Described
+from collective.mount.writeback.described import ChangeDescription
 
 FILE = "unsent.json"
 LISTED_CHANGES = 100  # of one journal; the others are counted
@@ -44,7 +44,7 @@ class UnsentJournal:
     changes: int = 0
     size_bytes: int = 0
     since_milliseconds: int = 0
-    listed: Sequence[Described] = ()
+    listed: Sequence[ChangeDescription] = ()
 
     @property
     def reason(self) -> str:
@@ -70,7 +70,7 @@ class UnsentRecord:
         self._recorded = UnsentJournal(directory or (before.directory if before else ""), mounted=bool(directory))
         self._written: UnsentJournal | None = None
 
-    def note(self, changes: int, size_bytes: int, listed: Sequence[Described], now_milliseconds: int) -> None:
+    def note(self, changes: int, size_bytes: int, listed: Sequence[ChangeDescription], now_milliseconds: int) -> None:
         """What there is now; `write` makes it known."""
         counted = replace(self._recorded, changes=changes, size_bytes=size_bytes, listed=listed)
         since = (self._recorded.since_milliseconds or now_milliseconds) if counted.reason else 0
@@ -166,7 +166,7 @@ def _read(path: Path) -> UnsentJournal | None:
     try:
         document = json.loads(path.read_text())
         del document["pid"], document["started"]  # for older programs
-        listed = [Described(**row) for row in document.pop("listed")]
+        listed = [ChangeDescription(**row) for row in document.pop("listed")]
         return UnsentJournal(**document, listed=listed)
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -6,9 +6,9 @@ their way down a tree. *Notice*: how far a feed has got at a member. *Digest*: a
 a member did not answer. *Incarnation*: a member's count of its starts and of suspicions that it answered.
 """
 
-from collective.gossip.announcements import Self
+from collective.gossip.announcements import LocalMember
 from collective.gossip.dissemination import Head
-from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
+from collective.gossip.effects import Deliver, Effect, EndpointsLearned, Persist, Pull, Send
 from collective.gossip.engine import Engine
 from collective.gossip.membership import REACHABLE, State, StateChanged
 from collective.gossip.settings import LAN, WAN, GossipSettings
@@ -19,13 +19,13 @@ __all__ = [
     "WAN",
     "Deliver",
     "Effect",
+    "EndpointsLearned",
     "Engine",
     "GossipSettings",
     "Head",
-    "Learned",
+    "LocalMember",
     "Persist",
     "Pull",
-    "Self",
     "Send",
     "State",
     "StateChanged",

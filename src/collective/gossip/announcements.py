@@ -22,7 +22,7 @@ from collective.gossip.messages import (
     MAX_ENDPOINTS,
     MAX_STATEMENT_BYTES,
     Sign,
-    Verified,
+    VerifiedMessage,
     Verify,
     sign_message,
     verify_statement,
@@ -44,7 +44,7 @@ PATHS_BYTES = MAX_STATEMENT_BYTES // 2  # of DataStores in a statement; the rest
 
 
 @dataclass(frozen=True)
-class Self:
+class LocalMember:
     """This member as it presents itself. `certificates`: signing certificate and member CA, DER."""
 
     address: FederatedAddress
@@ -61,7 +61,7 @@ class Self:
 class Statements:
     """The newest statement of every member; `incarnation` and `lamport` are this member's own."""
 
-    own: Self
+    own: LocalMember
     sign: Sign
     verify: Verify
     wall: Callable[[], float]
@@ -69,7 +69,7 @@ class Statements:
     lamport: int = 0
     dirty: bool = False  # something here must be persisted before the next message leaves
     _reserved: int = 0
-    _latest: dict[str, Verified] = field(default_factory=dict)
+    _latest: dict[str, VerifiedMessage] = field(default_factory=dict)
     _sum: int = 0
 
     # ------------------------------------------------------------ counters and own statements
@@ -107,7 +107,7 @@ class Statements:
             self.dirty = True
         return self.lamport
 
-    def state_myself(self, kind: GossipType.ValueType, incarnation: int) -> Verified:
+    def state_myself(self, kind: GossipType.ValueType, incarnation: int) -> VerifiedMessage:
         """Make a new statement of this member under this incarnation (>= the current one)."""
         self.incarnation = incarnation
         message = self.fill(GossipMessage(type=kind))
@@ -116,7 +116,7 @@ class Statements:
             message.datastores.extend(_fitting(self.own.datastores))
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
-        verified = Verified(message, sign_message(message, self.sign), self.own.domain)
+        verified = VerifiedMessage(message, sign_message(message, self.sign), self.own.domain)
         self.keep(verified)
         return verified
 
@@ -131,7 +131,7 @@ class Statements:
 
     # ------------------------------------------------------------ others' statements
 
-    def take(self, signed: SignedGossip) -> tuple[Verified, bool]:
+    def take(self, signed: SignedGossip) -> tuple[VerifiedMessage, bool]:
         """A relayed statement, and whether it is newer than the one here. Raises: Corrupt, Refused."""
         try:
             message = GossipMessage.FromString(signed.message)
@@ -146,7 +146,7 @@ class Statements:
             return latest, False
         return verified, True
 
-    def keep(self, verified: Verified) -> None:
+    def keep(self, verified: VerifiedMessage) -> None:
         """Remember a member's newest statement."""
         if (earlier := self._latest.get(verified.domain)) is not None:
             self._sum ^= _number(earlier)
@@ -154,7 +154,7 @@ class Statements:
         self._sum ^= _number(verified)
         self.dirty = True
 
-    def get(self, domain: str) -> Verified | None:
+    def get(self, domain: str) -> VerifiedMessage | None:
         return self._latest.get(domain)
 
     def retain(self, domains: Iterable[str]) -> None:
@@ -195,7 +195,7 @@ def _fitting(paths: Sequence[bytes]) -> Sequence[bytes]:
     return paths[:count]
 
 
-def _number(verified: Verified) -> int:
+def _number(verified: VerifiedMessage) -> int:
     incarnation, lamport = verified.stamp
     stamped = f"{verified.domain}\0{incarnation}\0{lamport}".encode()
     return int.from_bytes(blake3(stamped).digest(16), "big")

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.pacing import TokenBucket
-from collective.gossip.messages import Verified
+from collective.gossip.messages import VerifiedMessage
 from collective.gossip.settings import GossipSettings
 from collective.wire.gossip_pb2 import Suspicion
 
@@ -40,7 +40,7 @@ Place = tuple[int, int]
 its base, so a head may be newer than another of a higher seq."""
 NOWHERE: Place = (0, 0)
 Entries = Sequence[tuple[int, bytes]]  # (seq, signed entry), in order
-Payload = Verified | Suspicion  # of a rumour
+Payload = VerifiedMessage | Suspicion  # of a rumour
 
 
 class Head(NamedTuple):
@@ -66,27 +66,27 @@ class Interval(NamedTuple):
 NOBODY = Interval("", "")
 
 
-class Part(NamedTuple):
+class RingSegment(NamedTuple):
     """A peer, and the part of the ring it passes news on in."""
 
     target: str
     interval: Interval
 
 
-def divide(ring: Sequence[str], interval: Interval, fanout: int, random: Random) -> list[Part]:
+def divide(ring: Sequence[str], interval: Interval, fanout: int, random: Random) -> list[RingSegment]:
     """Divide the sorted ring's members in the interval into at most `fanout` parts, one member of each to be sent
     to."""
     if not interval.up_to:
         return []
     start, end = bisect_right(ring, interval.after), bisect_right(ring, interval.up_to)
     inside = ring[start:end] if interval.after < interval.up_to else [*ring[start:], *ring[:end]]
-    parts: list[Part] = []
+    parts: list[RingSegment] = []
     after, begin = interval.after, 0
     count = min(fanout, len(inside))
     for number in range(count):
         stop = (number + 1) * len(inside) // count
         up_to = interval.up_to if number == count - 1 else inside[stop - 1]
-        parts.append(Part(random.choice(inside[begin:stop]), Interval(after, up_to)))
+        parts.append(RingSegment(random.choice(inside[begin:stop]), Interval(after, up_to)))
         after, begin = up_to, stop
     return parts
 

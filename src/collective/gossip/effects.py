@@ -36,7 +36,7 @@ class Pull:
 
 
 @dataclass(frozen=True)
-class Learned:
+class EndpointsLearned:
     """A member said where it can be reached."""
 
     domain: str
@@ -50,4 +50,4 @@ class Persist:
     state: bytes
 
 
-Effect = Send | Deliver | Pull | StateChanged | Learned | Persist
+Effect = Send | Deliver | Pull | StateChanged | EndpointsLearned | Persist

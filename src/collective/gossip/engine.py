@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from collective.core.errors import CollectiveError, Refused
-from collective.gossip.announcements import Self, Statements
+from collective.gossip.announcements import LocalMember, Statements
 from collective.gossip.anti_entropy import MAX_DIGEST_HEADS, AntiEntropy, MayFollow, feed_head, head_of
 from collective.gossip.dissemination import (
     MAX_PUSH_BYTES,
@@ -25,10 +25,18 @@ from collective.gossip.dissemination import (
     Place,
     divide,
 )
-from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
+from collective.gossip.effects import Deliver, Effect, EndpointsLearned, Persist, Pull, Send
 from collective.gossip.membership import Action, Membership, Peer, SendProbe, State, StateChanged
 from collective.gossip.message_batch import MessageBatch
-from collective.gossip.messages import MAX_REPEATED, MOST_LEAP, Sign, Verified, Verify, sign_message, verify_heartbeat
+from collective.gossip.messages import (
+    MAX_REPEATED,
+    MOST_LEAP,
+    Sign,
+    VerifiedMessage,
+    Verify,
+    sign_message,
+    verify_heartbeat,
+)
 from collective.gossip.settings import GossipSettings
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import (
@@ -50,7 +58,7 @@ NO_HEAD = Head(0, b"", 0, b"")
 
 
 @dataclass(frozen=True)
-class Arriving:
+class PendingEntries:
     """Entries handed to the catalogue, or being `pulled` because of a push, and where to pass them on."""
 
     place: Place
@@ -64,7 +72,7 @@ class Engine:
 
     def __init__(
         self,
-        own: Self,
+        own: LocalMember,
         settings: GossipSettings,
         random: Random,
         *,
@@ -83,7 +91,7 @@ class Engine:
         self._may_follow = may_follow
         self._batch = MessageBatch()
         self._effects: list[Effect] = []
-        self._arriving: dict[bytes, Arriving] = {}
+        self._arriving: dict[bytes, PendingEntries] = {}
         self._asked: dict[bytes, list[float]] = {}  # when entries of a feed were last asked for by answering a notice
         self._introduce: set[str] = set()  # who needs this member's certificates with the next message
         self._shared: dict[str, frozenset[bytes]] = {}
@@ -288,12 +296,12 @@ class Engine:
             self.membership.set_member_list([*self.membership.peers, domain], now)
         return self.membership.peers[domain]
 
-    def _believe(self, verified: Verified, now: float) -> None:
+    def _believe(self, verified: VerifiedMessage, now: float) -> None:
         message = verified.message
         if message.type == LEAVE:
             self._carry_out(self.membership.left(verified.domain, message.incarnation, now), now)
             return
-        self._effects.append(Learned(verified.domain, tuple(message.endpoints)))
+        self._effects.append(EndpointsLearned(verified.domain, tuple(message.endpoints)))
         self._carry_out(self.membership.vouched(verified.domain, message.incarnation, now), now)
 
     def _take_suspicion(self, peer: Peer, suspicion: Suspicion, now: float) -> None:
@@ -330,11 +338,11 @@ class Engine:
         peer.known[feed] = max(peer.known.get(feed, NOWHERE), head.place)
         follow = epoch in (0, head.epoch_number) and push.first_seq <= seq + 1  # a new epoch may not go on from here
         if push.entries and follow and push.first_seq + len(push.entries) == head.seq + 1:
-            self._arriving[feed] = Arriving(head.place, interval, peer.domain, pulled=False)
+            self._arriving[feed] = PendingEntries(head.place, interval, peer.domain, pulled=False)
             fresh = tuple(push.entries[seq + 1 - push.first_seq :])
             self._effects.append(Deliver(peer.domain, feed, fresh, head.place))
         elif self._pull(peer.domain, [feed], now):
-            self._arriving[feed] = Arriving(head.place, interval, peer.domain, pulled=True)
+            self._arriving[feed] = PendingEntries(head.place, interval, peer.domain, pulled=True)
 
     def _pass_on(self, feed: bytes, interval: Interval, source: str) -> None:
         """Serve a part of the ring with news that is here already."""
@@ -440,7 +448,7 @@ class Engine:
         elif peer.state in (State.DEAD, State.LEFT):
             self.entropy.forget(peer.domain)
 
-    def _spread(self, statement: Verified, now: float, had_it: Iterable[str] = ()) -> None:
+    def _spread(self, statement: VerifiedMessage, now: float, had_it: Iterable[str] = ()) -> None:
         key = ("statement", statement.domain)
         self.dissemination.spread(key, statement, len(self.membership.peers), now, had_it)
 
@@ -467,7 +475,7 @@ class Engine:
         notice = Notice(head=feed_head(feed, head), first_seq=self.dissemination.first_seq(feed))
         self._batch.to(peer, notice, answer=answer).notices.append(notice)
 
-    def _add_statement(self, peer: str, statement: Verified) -> None:
+    def _add_statement(self, peer: str, statement: VerifiedMessage) -> None:
         signed = SignedGossip.FromString(statement.raw)
         self._batch.to(peer, signed).statements.append(signed)
 

@@ -36,7 +36,7 @@ Verify = Callable[[str, bytes, bytes, Sequence[bytes]], None]
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerifiedMessage:
     """A message that verified: its fields, its bytes as they came, its source's member domain."""
 
     message: GossipMessage
@@ -59,7 +59,7 @@ def sign_message(message: GossipMessage, sign: Sign) -> bytes:
     return raw
 
 
-def verify_statement(raw: bytes, verify: Verify) -> Verified:
+def verify_statement(raw: bytes, verify: Verify) -> VerifiedMessage:
     """A JOIN, UPDATE or LEAVE, whichever member relayed it. Raises: Corrupt, Refused."""
     verified = _verify(raw, MAX_STATEMENT_BYTES, verify)
     if verified.message.type not in (JOIN, UPDATE, LEAVE):
@@ -67,7 +67,7 @@ def verify_statement(raw: bytes, verify: Verify) -> Verified:
     return verified
 
 
-def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify) -> Verified:
+def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify) -> VerifiedMessage:
     """A HEARTBEAT from the peer at the other end of the connection. Raises: Corrupt, Refused."""
     verified = _verify(raw, MAX_MESSAGE_BYTES, verify)
     message = verified.message
@@ -90,7 +90,7 @@ def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify) -> Verif
     return verified
 
 
-def _verify(raw: bytes, limit: int, verify: Verify) -> Verified:
+def _verify(raw: bytes, limit: int, verify: Verify) -> VerifiedMessage:
     if len(raw) > limit:
         raise Refused(f"a gossip message of {len(raw)} bytes; the limit is {limit}")
     try:
@@ -106,7 +106,7 @@ def _verify(raw: bytes, limit: int, verify: Verify) -> Verified:
     verify(domain, TAG + signed.message, signed.signature, list(message.certificates))
     if len(message.endpoints) > MAX_ENDPOINTS or len(message.datastores) > MAX_DATASTORES:
         raise Refused(f"the statement of {domain} names too many endpoints or DataStores")
-    return Verified(message, raw, domain)
+    return VerifiedMessage(message, raw, domain)
 
 
 class ReplayWindow:

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from collective.core.errors import Misconfigured
 from collective.core.printable import printable
-from collective.health.alerts import Due
+from collective.health.alerts import DueAlerts
 
 MOST_BYTES = 3900  # ntfy makes a file of a message beyond 4,096
 MOST_TITLE_CHARACTERS = 120
@@ -29,7 +29,7 @@ class Alert:
     title: str
     text: str
     urgent: bool
-    due: Due
+    due: DueAlerts
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class WebRequest:
     partly_status: int = 0
 
 
-def write_alert(home: str, due: Due) -> Alert:
+def write_alert(home: str, due: DueAlerts) -> Alert:
     """`home`: the member that tells."""
     first = (due.new or due.over)[0]
     count = len(due.new) + len(due.over)
@@ -64,7 +64,7 @@ def write_alert(home: str, due: Due) -> Alert:
     )
 
 
-def _lines(home: str, due: Due) -> Iterator[str]:
+def _lines(home: str, due: DueAlerts) -> Iterator[str]:
     for finding in due.new:
         yield f"{finding.severity}: {printable(finding.message)}"
         if finding.mend:

@@ -43,7 +43,7 @@ class Problem:
 
 
 @dataclass(frozen=True)
-class Due:
+class DueAlerts:
     """What goes into the next message. `new` problems and those that are `over`."""
 
     new: tuple[Finding, ...]
@@ -61,7 +61,9 @@ class AlertState:
     _silent_seconds: float = 0.0  # until the next attempt
     _pause: Backoff = field(default_factory=lambda: Backoff(60.0, 3600.0))
 
-    def look(self, findings: Iterable[Finding], elapsed_seconds: float, after_seconds: float = AFTER_SECONDS) -> Due:
+    def look(
+        self, findings: Iterable[Finding], elapsed_seconds: float, after_seconds: float = AFTER_SECONDS
+    ) -> DueAlerts:
         """What is wrong now, so long after the last look; what is to be sent."""
         present = {_name_of(finding): finding for finding in findings}
         for name, finding in present.items():
@@ -80,14 +82,14 @@ class AlertState:
                 del self.problems[name]
         self._silent_seconds = max(0.0, self._silent_seconds - elapsed_seconds)
         if self._silent_seconds:
-            return Due((), ())
+            return DueAlerts((), ())
         unsent = [each for each in self.problems.values() if not each.told and not each.gone_seconds]
-        return Due(
+        return DueAlerts(
             new=tuple(each.finding for each in unsent if each.lasted_seconds >= after_seconds),
             over=tuple(each.finding for each in self.problems.values() if each.gone_seconds >= after_seconds),
         )
 
-    def accepted(self, due: Due) -> None:
+    def accepted(self, due: DueAlerts) -> None:
         """The message arrived."""
         for finding in due.new:
             if (problem := self.problems.get(_name_of(finding))) is not None:

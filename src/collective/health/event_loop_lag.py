@@ -18,7 +18,7 @@ WINDOW_SECONDS = 60.0  # `recent` reaches back one to two of these
 
 
 @dataclass
-class Holds:
+class LagStatistics:
     """The longest of all, the longest lately, and how many were over the bound. Times in seconds."""
 
     longest_seconds: float = 0.0

@@ -11,7 +11,7 @@ from typing import Any
 from collective.catalog import Catalog
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
-from collective.catalog.retention.overflow import Elsewhere, elsewhere
+from collective.catalog.retention.overflow import OverflowTotals, elsewhere
 from collective.gossip import State
 from collective.health.component_findings import (
     certificate_findings,
@@ -241,11 +241,11 @@ class StatusService:
         ]
 
     def _store(
-        self, safety: StoreSafety, unchecked: Mapping[bytes, int], moved_out: Mapping[bytes, Elsewhere]
+        self, safety: StoreSafety, unchecked: Mapping[bytes, int], moved_out: Mapping[bytes, OverflowTotals]
     ) -> dict[str, object]:
         """`unchecked`: copies of this home that were not compared with its disks since the start."""
         store, opened = safety.store, sorted(self.opened_files.items())
-        being_checked, moved = unchecked.get(store.feed_id, 0), moved_out.get(store.feed_id, Elsewhere(0, 0))
+        being_checked, moved = unchecked.get(store.feed_id, 0), moved_out.get(store.feed_id, OverflowTotals(0, 0))
         return {
             "id": store.feed_id.hex(),
             "path": safety.path,

@@ -32,7 +32,7 @@ _KEYS, _SNAPSHOT = "keys", "snapshot"
 
 
 @dataclass(frozen=True)
-class Reach:
+class ReachableMembers:
     """Members whose copies can be read now. A home is in both while all of its nodes with chunks answer, in `perhaps`
     alone while only some do: which node has a file is not known here."""
 
@@ -56,7 +56,7 @@ def _may_fail_reads(node: NodeRecord) -> bool:
 
 def reach_of(
     reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], awaited: Set[str] = frozenset()
-) -> Reach | None:
+) -> ReachableMembers | None:
     """None when there is no node and no peer answers, as while no coordinator runs. Of other members' nodes their
     member records tell. `awaited`: own nodes that had no time to register yet, and do not count as silent."""
     others = frozenset(domain for domain, state in peers.items() if state.connected)
@@ -74,7 +74,7 @@ def reach_of(
         if not unregistered and not any(node.withholds_chunks for node in nodes):
             surely |= {reader.own_domain}
     failing = frozenset({reader.own_domain} if any(map(_may_fail_reads, nodes)) else ())
-    return Reach(surely, perhaps, silent, failing)
+    return ReachableMembers(surely, perhaps, silent, failing)
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class StoreSafety:
     backup_at: float | None  # seconds since 1970; None: no backup
     recovery_copies: Mapping[str, int]  # at other homes than the owner's, of each thing that its recovery needs
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
-    silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
+    silent_nodes: Mapping[str, Sequence[str]]  # as `ReachableMembers` has them, of the members that are `away`
     counts_on_suspect_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
 
     @property
@@ -136,7 +136,11 @@ class StoreSafety:
 
 
 def assess(
-    catalog: Catalog, store: DataStore, reach: Reach | None, history: HealthHistory, left: Set[str] = frozenset()
+    catalog: Catalog,
+    store: DataStore,
+    reach: ReachableMembers | None,
+    history: HealthHistory,
+    left: Set[str] = frozenset(),
 ) -> StoreSafety:
     """`left`: members that left the federation. The first time it counts all files: not for event loops."""
     reader = catalog.reader

@@ -51,7 +51,7 @@ RENEW_HINT = "--renew gives the key that is there a new certificate; for another
 
 
 @dataclass(frozen=True)
-class Written:
+class IssuedFiles:
     """Whom it is for (domain or address), the files in the order written, and when the certificate ends (seconds)."""
 
     subject: str
@@ -59,7 +59,7 @@ class Written:
     not_after: float
 
 
-def init_root(directory: Path, federation_domain: str, now: float) -> Written:
+def init_root(directory: Path, federation_domain: str, now: float) -> IssuedFiles:
     """Make a federation's root. Raises: Refused (domain), Conflict (there is one), Misconfigured."""
     certificate_path, key_path = directory / "root-ca.crt", directory / "root-ca.key"
     root = RootAuthority.create(federation_domain, now)
@@ -69,7 +69,7 @@ def init_root(directory: Path, federation_domain: str, now: float) -> Written:
     return _written(root.federation_domain, root.certificate, certificate_path, key_path)
 
 
-def request_member(directory: Path, member: str) -> Written:
+def request_member(directory: Path, member: str) -> IssuedFiles:
     """Make the key of a member CA and the request that the root holder signs. Raises: as `init_root`."""
     domain = member_domain(member) if "@" in member else validate_domain(member)
     request_path, key_path = (directory / f"{_label(domain)}-ca.{ending}" for ending in ("csr", "key"))
@@ -77,12 +77,12 @@ def request_member(directory: Path, member: str) -> Written:
     _prepare_folder(directory, (request_path, key_path))
     save_private_key(key_path, key)
     write_public(request_path, request.public_bytes(Encoding.PEM))
-    return Written(domain, (request_path, key_path), 0.0)
+    return IssuedFiles(domain, (request_path, key_path), 0.0)
 
 
 def sign_member(
     directory: Path, root_directory: Path, member: str, now: float, request_file: Path | None = None
-) -> list[Written]:
+) -> list[IssuedFiles]:
     """Sign a member's CA with the root in `root_directory`, and a first leaf for its coordinator.
 
     With a request the key is elsewhere: the CA's certificate alone comes out. `member` is a domain, an identity, or a
@@ -125,7 +125,7 @@ def sign_component(
     now: float,
     member: str = "",
     capabilities: frozenset[str] | None = None,
-) -> Written:
+) -> IssuedFiles:
     """A leaf and its key for one more component, by the member CA in `authority_directory`.
 
     In another folder than the CA's the two CA certificates are laid beside them, so that the folder is the identity
@@ -154,7 +154,7 @@ def sign_component(
     return _written(str(read_identity(leaf).address), leaf, leaf_path, key_path, *(path for path, _ in beside))
 
 
-def renew_component(directory: Path, authority_directory: Path, name: str, now: float, member: str = "") -> Written:
+def renew_component(directory: Path, authority_directory: Path, name: str, now: float, member: str = "") -> IssuedFiles:
     """A new certificate for the key and with the kind and capabilities that `name` has. Raises: as `sign_component`."""
     authority = _load_authority(authority_directory, member)
     path = directory / f"{name.lower()}.crt"
@@ -169,8 +169,8 @@ def renew_component(directory: Path, authority_directory: Path, name: str, now: 
     return _written(str(identity.address), leaf, path)
 
 
-def _written(subject: str, certificate: x509.Certificate, *files: Path) -> Written:
-    return Written(subject, files, certificate.not_valid_after_utc.timestamp())
+def _written(subject: str, certificate: x509.Certificate, *files: Path) -> IssuedFiles:
+    return IssuedFiles(subject, files, certificate.not_valid_after_utc.timestamp())
 
 
 def _label(domain: str) -> str:

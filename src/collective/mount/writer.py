@@ -33,7 +33,7 @@ from collective.mount.files.stuck_changes import StuckChanges
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import Space
 from collective.mount.read.reader import ContentReader
-from collective.mount.writeback.described import Described
+from collective.mount.writeback.described import ChangeDescription
 from collective.mount.writeback.dirty_files import DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import StorageNeed
@@ -128,7 +128,7 @@ class Writer:
         """The figures of `df`: neither data in the journal nor space beyond a quota is free."""
         return await self._rules.space(self.write_back.dirty.need.space(), self.view.writable_stores())
 
-    def unsent(self, limit: int) -> list[Described]:
+    def unsent(self, limit: int) -> list[ChangeDescription]:
         """The first changes that the library does not have yet."""
         numbers = {(file.store_id, file.ino & NUMBER_MASK): number for file, number in self.stuck.numbers().items()}
         first = islice(self.write_back.unsent(), limit)

@@ -22,7 +22,7 @@ from collective.net import calls
 from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, QuickReply
 
 
-class Who(Flag):
+class CallerKind(Flag):
     """Kinds of callers. Members that were removed and machines that were revoked are none of them, and are refused at
     the handshake or at the next call."""
 
@@ -37,25 +37,25 @@ class Who(Flag):
     NODE = auto()
 
 
-NOBODY = Who(0)
-OWNER = Who.SOCKET | Who.OWN_ADMIN
-LOOKING = Who.SOCKET | Who.OWN_READER
-OWN_PROGRAMS = Who.OWN_CLIENT | Who.OWN_COORDINATOR
-COORDINATORS = Who.COORDINATOR | Who.OWN_COORDINATOR
-PROGRAMS = COORDINATORS | Who.CLIENT | Who.OWN_CLIENT
-ANYBODY = PROGRAMS | Who.NODE | Who.OWN_NODE
+NOBODY = CallerKind(0)
+OWNER = CallerKind.SOCKET | CallerKind.OWN_ADMIN
+LOOKING = CallerKind.SOCKET | CallerKind.OWN_READER
+OWN_PROGRAMS = CallerKind.OWN_CLIENT | CallerKind.OWN_COORDINATOR
+COORDINATORS = CallerKind.COORDINATOR | CallerKind.OWN_COORDINATOR
+PROGRAMS = COORDINATORS | CallerKind.CLIENT | CallerKind.OWN_CLIENT
+ANYBODY = PROGRAMS | CallerKind.NODE | CallerKind.OWN_NODE
 
-OTHERS = Who.COORDINATOR | Who.CLIENT | Who.NODE
+OTHERS = CallerKind.COORDINATOR | CallerKind.CLIENT | CallerKind.NODE
 KINDS = {
     ComponentKind.COORDINATOR: COORDINATORS,
-    ComponentKind.CLIENT: Who.CLIENT | Who.OWN_CLIENT | Who.OWN_READER | Who.OWN_ADMIN,
-    ComponentKind.NODE: Who.NODE | Who.OWN_NODE,
+    ComponentKind.CLIENT: CallerKind.CLIENT | CallerKind.OWN_CLIENT | CallerKind.OWN_READER | CallerKind.OWN_ADMIN,
+    ComponentKind.NODE: CallerKind.NODE | CallerKind.OWN_NODE,
 }
-CAPABILITIES = {"admin": Who.OWN_ADMIN, "read": Who.OWN_READER}
+CAPABILITIES = {"admin": CallerKind.OWN_ADMIN, "read": CallerKind.OWN_READER}
 """Words in the certificates of clients."""
 
 
-def who_is(identity: PeerIdentity, own_domain: str) -> Who:
+def who_is(identity: PeerIdentity, own_domain: str) -> CallerKind:
     """What a component is to a home of the member `own_domain`; a client can be several of them."""
     kind = KINDS.get(identity.kind, NOBODY)
     if identity.member_domain != own_domain:
@@ -68,13 +68,13 @@ def who_is(identity: PeerIdentity, own_domain: str) -> Who:
 
 
 @lru_cache(maxsize=1024)  # a film asks a hundred times a second
-def check_caller(identity: PeerIdentity, own_domain: str, callers: Who) -> None:
+def check_caller(identity: PeerIdentity, own_domain: str, callers: CallerKind) -> None:
     """Raises: Refused, when the component is none of `callers`."""
     who = who_is(identity, own_domain)
     if who & callers:
         return
     lacking = next((word for word, needed in CAPABILITIES.items() if callers & needed), "")
-    if lacking and who & Who.OWN_CLIENT:
+    if lacking and who & CallerKind.OWN_CLIENT:
         name = identity.address.local_part
         anew = f"collective enroll revoke {name}, then collective enroll token --as {name} --admin"
         raise Refused(f"{identity.address} is not enrolled for {lacking}", f"at the coordinator: {anew}")
@@ -108,7 +108,7 @@ class Method(NamedTuple):
     """`needs`: the right by which the handler judges what is asked for. `learns`, `spends`, `changes`: what the caller
     can at most, "" for nothing."""
 
-    callers: Who
+    callers: CallerKind
     needs: str = ""
     learns: str = ""
     spends: str = ""
@@ -187,7 +187,11 @@ RPC: Mapping[str, Method] = {
         "who is a member",
     ),
     "Membership/RegisterNode": Method(
-        Who.OWN_NODE, "", "the key that tickets are signed with", "", "where this node is; its own certificate's end"
+        CallerKind.OWN_NODE,
+        "",
+        "the key that tickets are signed with",
+        "",
+        "where this node is; its own certificate's end",
     ),
     "Control/CreateDataStore": Method(
         OWNER, changes="DataStores and their settings; not the end of append-only, which the socket alone can"
@@ -222,12 +226,16 @@ RPC: Mapping[str, Method] = {
     "Control/ListInvites": Method(OWNER, learns="invites and who came by them"),
     "Control/RevokeInvite": Method(OWNER, changes="invites"),
     "Control/ConfirmMember": Method(OWNER, changes="a newcomer's first grants"),
-    "Control/SetRecoveryKey": Method(Who.SOCKET, changes="which words open the backup of this home's keys"),
+    "Control/SetRecoveryKey": Method(CallerKind.SOCKET, changes="which words open the backup of this home's keys"),
     "Control/AllowRecovery": Method(
         OWNER, "the other member's home not answering", "a code for that member's encrypted keys", "an entry"
     ),
     "Control/HandOver": Method(
-        Who.SOCKET, "not having the root key", "an invite's code", "an entry", "who goes on in this member's place"
+        CallerKind.SOCKET,
+        "not having the root key",
+        "an invite's code",
+        "an entry",
+        "who goes on in this member's place",
     ),
     "Control/Leave": Method(OWNER, changes="this home's membership"),
     "Control/RemoveMember": Method(OWNER, "holding the root key", changes="who is a member"),
@@ -274,18 +282,18 @@ COORDINATOR_DATA: Mapping[int, Method] = {
     calls.RENEW.number: Method(OWN_PROGRAMS, "", "the room that is left", "the same for longer"),
     calls.BEGIN_UPLOAD.number: Method(OWN_PROGRAMS, "", "the DataStore's keys", "room on the nodes"),
     calls.AWAIT_LEVEL.number: Method(OWN_PROGRAMS, learns="which members hold a version"),
-    calls.WAIT.number: Method(Who.COORDINATOR, "", "the address he is seen from", "a connection"),
+    calls.WAIT.number: Method(CallerKind.COORDINATOR, "", "the address he is seen from", "a connection"),
     calls.FORWARD.number: Method(
-        Who.COORDINATOR, "that the other member waits here", "", "forwarded bytes, at a limited rate"
+        CallerKind.COORDINATOR, "that the other member waits here", "", "forwarded bytes, at a limited rate"
     ),
-    calls.OPEN_TUNNEL.number: Method(Who.COORDINATOR, "", "whether a node runs", "a connection to that node"),
+    calls.OPEN_TUNNEL.number: Method(CallerKind.COORDINATOR, "", "whether a node runs", "a connection to that node"),
     calls.PUNCH_HOLE.number: Method(
-        Who.COORDINATOR, "that the other member waits here", "the address that it is seen from"
+        CallerKind.COORDINATOR, "that the other member waits here", "the address that it is seen from"
     ),
 }
 """Methods of data connections that coordinators answer."""
 
-_COORDINATOR_ONLY = Method(Who.OWN_COORDINATOR)
+_COORDINATOR_ONLY = Method(CallerKind.OWN_COORDINATOR)
 _WRITE = Method(ANYBODY, "an upload ticket", "", "room, up to the ticket's limit", "chunks that are not there yet")
 NODE_DATA: Mapping[int, Method] = {
     calls.PRESENT.number: _TICKET,
@@ -351,7 +359,7 @@ def guarded(
     return {number: _guarded(handler, methods[number].callers, own_domain) for number, handler in handlers.items()}
 
 
-def _guarded(handler: DataHandler, callers: Who, own_domain: str) -> DataHandler:
+def _guarded(handler: DataHandler, callers: CallerKind, own_domain: str) -> DataHandler:
     async def answer(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         check_caller(caller.peer, own_domain, callers)
         return await handler(caller, head, body)

@@ -17,7 +17,7 @@ from collective.core.errors import Conflict, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import end_all
 from collective.net.endpoints import join_host_port, parse_host_port
-from collective.web.sources import Sources
+from collective.web.sources import StatusSources
 
 DEFAULT_HTTP_PORT = 9090
 DEFAULT_HTTP = f"127.0.0.1:{DEFAULT_HTTP_PORT}"
@@ -25,7 +25,9 @@ WAITING_CONNECTIONS = 64
 
 
 @asynccontextmanager
-async def listen_http(place: str, sources: Sources, names: Iterable[str], observer: Observer) -> AsyncIterator[str]:
+async def listen_http(
+    place: str, sources: StatusSources, names: Iterable[str], observer: Observer
+) -> AsyncIterator[str]:
     """Listen on HOST:PORT (port 0: a free one); where that is. Raises: Conflict (port taken), Unreachable.
 
     `names`: host names, beside localhost and addresses, by which visitors may ask for this server.
@@ -55,7 +57,7 @@ async def listen_http(place: str, sources: Sources, names: Iterable[str], observ
             await end_all([serving])
 
 
-async def _serve(listening: socket.socket, sources: Sources, names: Set[str], observer: Observer) -> None:
+async def _serve(listening: socket.socket, sources: StatusSources, names: Set[str], observer: Observer) -> None:
     loop, visited = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(listening, visited.set)
     try:

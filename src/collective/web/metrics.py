@@ -25,7 +25,7 @@ from collective.net.paths.choice import PathView
 from collective.net.paths.connector import indirect_kind
 from collective.transfer.peers.answer_times import BOUNDS_SECONDS, PathTimes
 from collective.web.dashboard.access import brings_token
-from collective.web.sources import Report, Sources
+from collective.web.sources import Report, StatusSources
 
 AnswerTimes = Mapping[tuple[str, str], PathTimes]
 Paths = Sequence[tuple[str, PathView]]
@@ -63,7 +63,7 @@ def word_for(name: str, key: bytes) -> str:
     return hmac.digest(key, name.encode(errors="replace"), "sha256").hex()[:WORD_DIGITS]
 
 
-def add_metrics(application: web.Application, sources: Sources) -> None:
+def add_metrics(application: web.Application, sources: StatusSources) -> None:
     """`/metrics`, in the format that the visitor asks for."""
     key_without_token = secrets.token_bytes()
 

@@ -17,14 +17,14 @@ from aiohttp.typedefs import Handler, Middleware
 from collective.core.errors import CollectiveError, codes_of
 from collective.web.dashboard.pages import add_dashboard
 from collective.web.metrics import add_metrics
-from collective.web.sources import Sources
+from collective.web.sources import StatusSources
 
 REQUEST_BYTES = 64 << 10  # nothing large is ever sent here
 STOP_SECONDS = 1.0  # that an answer under way may still take
 HOST_CHARACTERS_SHOWN = 100
 
 
-async def serve(listening: socket.socket, sources: Sources, names: Set[str]) -> None:
+async def serve(listening: socket.socket, sources: StatusSources, names: Set[str]) -> None:
     """Answer on a socket that listens, until cancelled. `names`: as in `listen_http`, in lower case."""
     application = web.Application(middlewares=[_guarded(names)], client_max_size=REQUEST_BYTES)
     _add_probes(application, sources)
@@ -80,7 +80,7 @@ def is_own_name(host: str, names: Set[str]) -> bool:
     return True
 
 
-def _add_probes(application: web.Application, sources: Sources) -> None:
+def _add_probes(application: web.Application, sources: StatusSources) -> None:
     """For containers, service managers and load balancers. `/healthz`: 200 while the process answers. `/readyz`: 200
     when it serves its home, else 503 with the reason."""
 

@@ -17,7 +17,7 @@ FRESH_SECONDS = 4.0  # below the 5 s in which a page is brought up to date
 
 
 @dataclass(frozen=True)
-class Sources:
+class StatusSources:
     """`report` and `access` may be called as often as one likes, see `SharedReport`.
 
     `not_ready` says why the coordinator cannot serve its home yet, "" when it can. `token` is the secret in the

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from collective.catalog.commit.preconditions import View, changed_inode, named_places
+from collective.catalog.commit.preconditions import CommitView, changed_inode, named_places
 from collective.catalog.permissions import Verdict
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow
@@ -26,7 +26,7 @@ from collective.wire import feed_pb2
 class WritersRights:
     """The rights of one member in one DataStore, for the length of a batch."""
 
-    def __init__(self, reader: Reader, view: View, domain: str, now: float) -> None:
+    def __init__(self, reader: Reader, view: CommitView, domain: str, now: float) -> None:
         self._reader = reader
         self._view = view
         self._domain = domain

@@ -17,13 +17,13 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from collective.catalog.commit.authorization import WritersRights
-from collective.catalog.commit.conflicts import ConflictResolver, Kept
+from collective.catalog.commit.conflicts import ConflictResolver, RelocatedChange
 from collective.catalog.commit.inode_numbers import block_in_gap, leased_to, was_lost
 from collective.catalog.commit.outbox import keep_pages
 from collective.catalog.commit.preconditions import (
     NOTHING_RESERVED,
+    CommitView,
     ReservedNames,
-    View,
     content_of,
     find_obstacle,
     find_reservation,
@@ -113,7 +113,7 @@ def within_rights(
 ) -> list[Change]:
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
-    rights = WritersRights(writer.reader, View(writer.reader, store), domain, now)
+    rights = WritersRights(writer.reader, CommitView(writer.reader, store), domain, now)
     numbers = leased_to(writer, store.store_number, domain)
 
     def is_own(number: int) -> bool:
@@ -155,7 +155,7 @@ class Batch:
         self._compare_and_set = compare_and_set
         self._choose_members = choose_members
         self._reserved = reserved
-        self._view = View(writer.reader, store)
+        self._view = CommitView(writer.reader, store)
         self._resolver = ConflictResolver(writer, self._view, domain, now)
         self._rights = WritersRights(writer.reader, self._view, domain, now)
         self._rules = StoreRules(writer, self._view, domain, now)
@@ -219,7 +219,7 @@ class Batch:
         if refusal:
             return _refused(refusal, errno.EACCES)
         check_readable(self._store, self._store.owner)
-        kept: Kept | None = None
+        kept: RelocatedChange | None = None
         for attempt in range(MAX_REPAIRS + 1):
             obstacle = find_obstacle(self._view, operation, self._rights.knows)
             if obstacle is None and kept is None and self._reserved:
@@ -235,7 +235,7 @@ class Batch:
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)
-            kept = again if kept is None else Kept(kept.wanted, again.parent, again.name, kept.reason)
+            kept = again if kept is None else RelocatedChange(kept.wanted, again.parent, again.name, kept.reason)
         if attempt and (refusal := self.not_allowed(operation)):  # where it goes now
             return _refused(refusal, errno.EACCES)
         # the number as its writer sent it: a content that became a file beside another has one of the owner's

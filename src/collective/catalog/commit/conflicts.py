@@ -16,7 +16,7 @@ import stat
 from dataclasses import dataclass
 
 from collective.catalog.commit.inode_numbers import take_some
-from collective.catalog.commit.preconditions import Obstacle, View, Violation, new_name, token_of
+from collective.catalog.commit.preconditions import CommitView, Obstacle, Violation, new_name, token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -27,7 +27,7 @@ REDIRECT_SECONDS = 365 * 86_400
 
 
 @dataclass(frozen=True)
-class Kept:
+class RelocatedChange:
     """A change that was kept at another place than its writer wanted: for the report, paths within the DataStore."""
 
     wanted: bytes
@@ -59,7 +59,7 @@ def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]
 class ConflictResolver:
     """Finds another place for changes of one writer that do not fit. Used within one transaction."""
 
-    def __init__(self, feeds: FeedWriter, view: View, writer: str, now: float) -> None:
+    def __init__(self, feeds: FeedWriter, view: CommitView, writer: str, now: float) -> None:
         self._feeds = feeds
         self._view = view
         self._writer = writer
@@ -155,7 +155,7 @@ class ConflictResolver:
 
     # ------------------------------------------------------------ the report
 
-    def record(self, id_: feed_pb2.OperationId, kept: Kept) -> None:
+    def record(self, id_: feed_pb2.OperationId, kept: RelocatedChange) -> None:
         """Remember where a change was kept, for the report and for a writer that sends it again."""
         columns = "at_ms, feed_id, writer, random, wanted, kept, name, reason"
         path = self._view.path(kept.parent, kept.name)
@@ -178,7 +178,7 @@ class ConflictResolver:
 
     # ------------------------------------------------------------ other places
 
-    def resolve(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
+    def resolve(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
         """Give an operation another place, in place; None when it must be refused."""
         if obstacle.violation in (Violation.NAME_TAKEN, Violation.PARENT_GONE):
             return self._elsewhere(operation, obstacle)
@@ -194,7 +194,7 @@ class ConflictResolver:
             return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
         return None
 
-    def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
+    def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
         """Let a create, link or rename give a conflict name, in the nearest existing folder."""
         wanted = new_name(operation)
         if wanted is None or (parent := self._view.nearest_folder(wanted[0])) is None:
@@ -208,7 +208,7 @@ class ConflictResolver:
             change.parent, change.name = parent, name
         del operation.expectations[:]
         self._add_name_redirect(*wanted, change.inode, (parent, name))
-        return Kept(self._view.path(*wanted), parent, name, obstacle.reason)
+        return RelocatedChange(self._view.path(*wanted), parent, name, obstacle.reason)
 
     def _new_file(
         self,
@@ -217,7 +217,7 @@ class ConflictResolver:
         like: feed_pb2.Create,
         token: bytes,
         obstacle: Obstacle,
-    ) -> Kept | None:
+    ) -> RelocatedChange | None:
         """Turn a SetContent into the creation of a file at (or near) a place, with the attributes of `like`."""
         parent = self._view.nearest_folder(place[0])
         if parent is None:
@@ -232,7 +232,7 @@ class ConflictResolver:
         )
         operation.create.CopyFrom(like)
         del operation.expectations[:]
-        return Kept(self._view.path(*place), parent, name, obstacle.reason)
+        return RelocatedChange(self._view.path(*place), parent, name, obstacle.reason)
 
     def _free_name(self, parent: int, name: bytes, operation: feed_pb2.TreeOperation) -> bytes:
         time_ns = operation.time_nanoseconds or self._now_ms * 1_000_000

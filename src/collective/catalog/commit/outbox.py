@@ -275,7 +275,7 @@ _WORDS = {
 }
 
 
-class Paths(Protocol):
+class PathLookup(Protocol):
     """A tree that knows the path of an inode."""
 
     def path_of(self, store: DataStore, number: int) -> bytes: ...
@@ -286,7 +286,7 @@ def change_word(operation: feed_pb2.TreeOperation) -> str:
     return _WORDS.get(operation.WhichOneof("change") or "", "change")
 
 
-def changed_path(tree: Paths, store: DataStore, operation: feed_pb2.TreeOperation) -> bytes:
+def changed_path(tree: PathLookup, store: DataStore, operation: feed_pb2.TreeOperation) -> bytes:
     """The path in the joined tree of what an operation makes, moves, removes or changes."""
     if places := named_places(operation):
         parent, name = places[-1]

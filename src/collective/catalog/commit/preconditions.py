@@ -69,7 +69,7 @@ def changed_inode(operation: feed_pb2.TreeOperation) -> int:
     return operation.set_content.inode or operation.set_attributes.inode or operation.set_xattr.inode
 
 
-class View:
+class CommitView:
     """An own DataStore's committed tree by inode numbers, with what was applied to `tables` for its next entry."""
 
     def __init__(self, reader: Reader, store: DataStore) -> None:
@@ -181,7 +181,7 @@ class Obstacle:
         return self.detail or self.violation.value
 
 
-def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
+def find_obstacle(view: CommitView, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
     """The first thing that keeps an operation from being applied as its writer meant it.
 
     An expectation about something that the writer may not know always fails, so that guessing reveals nothing.
@@ -214,21 +214,21 @@ def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -
 
 def find_present_obstacle(reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
     """What would keep an operation from being applied to the tree as it is committed. Raises: Refused (no key)."""
-    return find_obstacle(View(reader, check_readable(store, reader.own_domain)), operation, lambda *_: True)
+    return find_obstacle(CommitView(reader, check_readable(store, reader.own_domain)), operation, lambda *_: True)
 
 
-def _inode(view: View, number: int) -> Obstacle | None:
+def _inode(view: CommitView, number: int) -> Obstacle | None:
     return None if view.node(number) is not None else Obstacle(Violation.INODE_GONE, errno.ENOENT)
 
 
-def _target(view: View, parent: int, name: bytes) -> Obstacle | None:
+def _target(view: CommitView, parent: int, name: bytes) -> Obstacle | None:
     """A name that must be free, in a folder that must be there."""
     return _parent(view, parent) or (
         Obstacle(Violation.NAME_TAKEN, errno.EEXIST) if view.child(parent, name) is not None else None
     )
 
 
-def _parent(view: View, parent: int) -> Obstacle | None:
+def _parent(view: CommitView, parent: int) -> Obstacle | None:
     folder = view.node(parent)
     if folder is None:
         return Obstacle(Violation.PARENT_GONE, errno.ENOENT)
@@ -237,21 +237,21 @@ def _parent(view: View, parent: int) -> Obstacle | None:
     return None
 
 
-def _standing(view: View, parent: int, name: bytes, inode: int) -> Obstacle | None:
+def _standing(view: CommitView, parent: int, name: bytes, inode: int) -> Obstacle | None:
     node = view.child(parent, name)
     if node is None:
         return Obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
     return Obstacle(Violation.STALE, errno.ESTALE) if node.number != inode else None
 
 
-def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
+def _unlink(view: CommitView, change: feed_pb2.Unlink) -> Obstacle | None:
     found = _standing(view, change.parent, change.name, change.inode)
     if found is None and view.existing(change.inode).is_directory and not view.is_empty(change.inode):
         return Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
     return found
 
 
-def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
+def _rename(view: CommitView, change: feed_pb2.Rename) -> Obstacle | None:
     found = _standing(view, change.from_parent, change.from_name, change.inode) or _parent(view, change.to_parent)
     if found is not None:
         return found
@@ -273,7 +273,7 @@ def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
     return None
 
 
-def _exchange(view: View, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
+def _exchange(view: CommitView, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
     if standing is None:
         return Obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
     if change.replaced_inode not in (0, standing.number):
@@ -283,7 +283,7 @@ def _exchange(view: View, change: feed_pb2.Rename, standing: InodeRow | None) ->
     return None
 
 
-def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
+def _unexpected(view: CommitView, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
     """Expectations that do not hold. What stands under names was looked at before; another's names are not."""
     for expectation in operation.expectations:
         if not knows(operation, expectation):
@@ -311,7 +311,7 @@ def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLi
 
 
 def _unexpected_content(
-    view: View, operation: feed_pb2.TreeOperation, expected: feed_pb2.ExpectedContent
+    view: CommitView, operation: feed_pb2.TreeOperation, expected: feed_pb2.ExpectedContent
 ) -> Obstacle | None:
     node = view.node(expected.inode)
     if node is None or not stat.S_ISREG(node.mode):

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from collective.catalog.commit.preconditions import View
+from collective.catalog.commit.preconditions import CommitView
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.earlier_contents import member_of
 from collective.catalog.queries.space_used import count_used, note_overwritten
@@ -32,7 +32,7 @@ Refusal = tuple[str, int]
 class StoreRules:
     """The limits of one DataStore, for the length of a batch. `view` is the tree as the changes before left it."""
 
-    def __init__(self, writer: FeedWriter, view: View, domain: str, now: float) -> None:
+    def __init__(self, writer: FeedWriter, view: CommitView, domain: str, now: float) -> None:
         self._writer = writer
         self._view = view
         self._domain = domain
@@ -118,7 +118,7 @@ def _is_creators_content(node: InodeRow) -> bool:
 class AppendOnly:
     """Which changes an append-only DataStore takes."""
 
-    def __init__(self, writer: FeedWriter, view: View, domain: str, now: float) -> None:
+    def __init__(self, writer: FeedWriter, view: CommitView, domain: str, now: float) -> None:
         self._view = view
         self._domain = domain
         self._kept = KeptFiles(writer.reader, view.store, now)

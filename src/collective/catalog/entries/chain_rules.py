@@ -27,7 +27,7 @@ class Fork(Conflict):
     """Two different entries were signed for one place."""
 
 
-class Step(Enum):
+class EntryAction(Enum):
     """What to do with an entry."""
 
     KNOWN = "it is here"
@@ -84,7 +84,9 @@ def position_in(raw: bytes) -> feed_pb2.Position:
     return FeedState.after(parse_entry(raw)).position()
 
 
-def judge(head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart | None, standing: bytes | None) -> Step:
+def judge(
+    head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart | None, standing: bytes | None
+) -> EntryAction:
     """What a verified entry is to the chain. `standing`: the hash of the entry here with its epoch id and seq, if any.
 
     Raises: Gap, Fork, Corrupt.
@@ -92,20 +94,20 @@ def judge(head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart 
     header = entry.header
     if standing is not None:
         if standing == entry.hash:
-            return Step.KNOWN
+            return EntryAction.KNOWN
         raise Fork(f"two different entries {header.seq} of feed {header.feed_id.hex()[:12]} are signed")
     if header.epoch_number < head.epoch_number:
-        return Step.LEFT
+        return EntryAction.LEFT
     if header.epoch_number == head.epoch_number:
         if header.epoch_id != head.epoch_id:
-            return Step.LEFT
+            return EntryAction.LEFT
         if header.seq <= head.seq:
-            return Step.KNOWN  # dropped after a snapshot: what stood there was checked when it came
+            return EntryAction.KNOWN  # dropped after a snapshot: what stood there was checked when it came
     elif epoch_start is not None and head.seq and _is_past(head, epoch_start.base):
         _check_opening(entry, epoch_start.base)
-        return Step.UNAPPLY
+        return EntryAction.UNAPPLY
     check_follows(head, entry, epoch_start)
-    return Step.NEXT
+    return EntryAction.NEXT
 
 
 def _is_past(head: FeedState, base: feed_pb2.Position) -> bool:

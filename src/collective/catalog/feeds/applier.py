@@ -51,7 +51,7 @@ class EntryApplier:
         self.federation_domain = federation_domain
         self.root_certificate = root_certificate
         self.root_feed_id = root_feed_id(root_certificate.public_bytes(Encoding.DER))
-        self.made_beside: dict[bytes, shadow_tree.Made] = {}  # by feed: trees that wait to be shown
+        self.made_beside: dict[bytes, shadow_tree.BuiltTree] = {}  # by feed: trees that wait to be shown
 
     def verify(self, entry: ParsedEntry) -> tuple[str, str]:
         """Check the signature against the feed's one writer; (kind, owner). Raises: Corrupt, NotFound, Refused."""

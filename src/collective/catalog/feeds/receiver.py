@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import Feed, FeedState, Fork, Gap, Step, judge
+from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, Gap, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
 from collective.catalog.feeds.rollback import go_back, is_made, unapply
 from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN
@@ -100,13 +100,13 @@ class FeedReceiver:
         head = feed.head if feed else FeedState()
         start = epoch_start_of(entry, kind)
         match judge(head, entry, start, standing):
-            case Step.KNOWN:
+            case EntryAction.KNOWN:
                 return False
-            case Step.LEFT:
+            case EntryAction.LEFT:
                 if own or kind == "root":  # of which the next epoch may go on from there
                     self._set_aside(entry)
                 return False
-            case Step.UNAPPLY:
+            case EntryAction.UNAPPLY:
                 assert feed is not None
                 assert start is not None
                 base = start.base
@@ -128,7 +128,7 @@ class FeedReceiver:
                         self._writer.note_taken_back(feed.feed_id)
                 if kept != base.seq:
                     raise Gap(f"entry {entry.header.seq} came, {kept + 1} is next", "the missing entries are pulled")
-            case Step.NEXT:
+            case EntryAction.NEXT:
                 with self._database.change():
                     policy_epoch = self._reader.policy_epoch() if kind == "member" else 0
                     self._applier.apply(entry)

@@ -34,7 +34,7 @@ def go_back(applier: EntryApplier, feed_id: bytes, kept_seq: int) -> Iterator[No
     if earlier is not None:
         applier.database.unfinished_trees.discard(earlier.tree)
     opened = min(kept_seq, feed.opened_seq)
-    applier.made_beside[feed_id] = shadow_tree.Made(tree, kept_seq, opened, feed.dropped_seq)
+    applier.made_beside[feed_id] = shadow_tree.BuiltTree(tree, kept_seq, opened, feed.dropped_seq)
 
 
 def unapply(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:

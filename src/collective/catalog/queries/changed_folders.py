@@ -19,7 +19,7 @@ class ChangedFolder(NamedTuple):
 
 
 @dataclass
-class _Seen:
+class _Watermark:
     """A DataStore at one look: the last entry in its tree, the last change of a content, its folders' dates."""
 
     seq: int
@@ -33,7 +33,7 @@ class ChangedFolders:
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
-        self._seen: dict[bytes, _Seen] = {}
+        self._seen: dict[bytes, _Watermark] = {}
         self._roots: dict[bytes, list[ChangedFolder]] = {}  # where each DataStore stood; nowhere if deleted
 
     def next(self) -> list[ChangedFolder]:
@@ -59,14 +59,14 @@ class ChangedFolders:
                     ]
         return changed
 
-    def _look(self, store: DataStore, seq: int) -> _Seen:
+    def _look(self, store: DataStore, seq: int) -> _Watermark:
         database, tree = self._reader.database, store.store_number
         folders = "SELECT number, mtime_ns FROM inodes WHERE store = ? AND mode & ? = ?"
         dates = dict(database.rows(folders, tree, stat.S_IFMT(0xFFFF), stat.S_IFDIR))
         last = database.value("SELECT ifnull(max(content_change), 0) FROM inodes WHERE store = ?", tree)
-        return _Seen(seq, last, dates)
+        return _Watermark(seq, last, dates)
 
-    def _compare(self, store: DataStore, root_length: int, before: _Seen, now: _Seen) -> set[bytes]:
+    def _compare(self, store: DataStore, root_length: int, before: _Watermark, now: _Watermark) -> set[bytes]:
         """Paths below the DataStore's root, which is empty; each begins with a slash."""
 
         def inner(number: int) -> bytes:

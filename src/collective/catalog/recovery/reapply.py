@@ -97,7 +97,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
         writer.append_store(store.feed_id, lacking, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
         changes = [submit_pb2.StagedOperation(operation=operation) for operation in group]
-        outcomes, _ = _Again(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(changes)
+        outcomes, _ = _ReplayBatch(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(changes)
         for one, outcome in zip(changes, outcomes, strict=True):
             if outcome.outcome not in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 _report_refused(writer, store, one.operation, outcome.reason)
@@ -112,7 +112,7 @@ def _without_quotas(store: DataStore) -> DataStore:
     return replace(store, limits=limits)
 
 
-class _Again(Batch):
+class _ReplayBatch(Batch):
     """Changes that were committed before: they are judged like queued ones, but their rights were checked already."""
 
     def not_allowed(self, operation: feed_pb2.TreeOperation) -> str:

@@ -60,7 +60,7 @@ class Chunks(Protocol):
 
 
 @dataclass
-class Unneeded:
+class Garbage:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
@@ -86,7 +86,7 @@ def find_unneeded(
     writer: FeedWriter,
     chunks: Chunks,
     bases: Set[bytes],
-    found: Unneeded,
+    found: Garbage,
     in_step: Container[str],
     adopted: Container[bytes] = (),
 ) -> Iterator[None]:
@@ -202,7 +202,7 @@ class _Search:
                     self.named.add(version_id)
             yield
 
-    def versions(self, found: Unneeded, in_step: Container[str]) -> Iterator[None]:
+    def versions(self, found: Garbage, in_step: Container[str]) -> Iterator[None]:
         for version in self.named:
             for store_id, raw in self._writer.database.rows(
                 # by DataStore: no index begins with the version
@@ -233,7 +233,7 @@ class _Search:
                 )
             yield
 
-    def hold_back(self, found: Unneeded) -> Iterator[None]:
+    def hold_back(self, found: Garbage) -> Iterator[None]:
         """Take out what a missing list may name: all but the chunks that are known to be of other owners alone.
 
         Chunk keys differ by DataStore. Two share chunks only where a folder became a DataStore of the same owner, or a

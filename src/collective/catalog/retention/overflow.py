@@ -27,7 +27,7 @@ LOOKED_AT_ONCE = 1024
 _OPENED = "opened "  # then the store's number and the inode's, in `meta`; the value is when (seconds since 1970)
 
 
-class Elsewhere(NamedTuple):
+class OverflowTotals(NamedTuple):
     """Files of an own DataStore that are at other homes alone."""
 
     files: int
@@ -85,7 +85,7 @@ def leave(writer: FeedWriter, version: tuple[bytes, bytes], members: Sequence[st
     writer.append_store(version[0], feed_pb2.StorePublic(placements=[placement]))
 
 
-def elsewhere(writer: FeedWriter) -> dict[bytes, Elsewhere]:
+def elsewhere(writer: FeedWriter) -> dict[bytes, OverflowTotals]:
     """By own DataStore, what has left this home."""
     rows = writer.database.rows(
         "SELECT v.feed_id, count(*), CAST(total(v.size_bytes) AS INTEGER) FROM datastores d CROSS JOIN stated_copies s"
@@ -94,4 +94,4 @@ def elsewhere(writer: FeedWriter) -> dict[bytes, Elsewhere]:
         f" WHERE d.owner = ?1 AND NOT v.released AND NOT {PLACED_HERE} GROUP BY v.feed_id",
         writer.own_domain,
     )
-    return {store: Elsewhere(files, size) for store, files, size in rows}
+    return {store: OverflowTotals(files, size) for store, files, size in rows}

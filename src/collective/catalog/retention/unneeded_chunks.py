@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.retention.needed_chunks import Chunks, Unneeded, newest_contents
+from collective.catalog.retention.needed_chunks import Chunks, Garbage, newest_contents
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.core.layout import ids_in_page
 
@@ -24,7 +24,7 @@ VERSIONS_PER_SLICE = 256
 
 
 @dataclass(frozen=True)
-class Leaving:
+class PendingDeletion:
     """Encrypted bytes that nothing needs, and how much longer this home must run until the first of them go.
     `postponed_bytes` are not among them: they stay until another holder can be read."""
 
@@ -33,7 +33,7 @@ class Leaving:
     postponed_bytes: int
 
 
-def note_found(writer: FeedWriter, chunks: Chunks, found: Unneeded) -> Iterator[None]:
+def note_found(writer: FeedWriter, chunks: Chunks, found: Garbage) -> Iterator[None]:
     """Keep what a search left over. One change each step."""
     now = running_seconds(writer)
     query = "SELECT chunk_id FROM unneeded_chunks WHERE chunk_id > ? AND NOT deleted ORDER BY chunk_id"
@@ -76,7 +76,7 @@ def due(writer: FeedWriter, now_wall: float, limit: int, *, is_full: bool) -> li
     )
 
 
-def leaving(writer: FeedWriter) -> Leaving:
+def leaving(writer: FeedWriter) -> PendingDeletion:
     """What is on its way out."""
     now = running_seconds(writer)
     ((size_bytes, first_due),) = writer.database.rows(
@@ -86,7 +86,7 @@ def leaving(writer: FeedWriter) -> Leaving:
         UNLISTED_SECONDS,
     )
     postponed = min(size_bytes, writer.database.meta("postponed_bytes") or 0)
-    return Leaving(size_bytes - postponed, max(0, first_due - now) if first_due is not None else 0, postponed)
+    return PendingDeletion(size_bytes - postponed, max(0, first_due - now) if first_due is not None else 0, postponed)
 
 
 def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterable[bytes]) -> None:
@@ -114,7 +114,7 @@ def deleted_among(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> list[bytes]
     return [id_ for id_ in chunk_ids if writer.database.has(query, id_)]
 
 
-def note_done(writer: FeedWriter, found: Unneeded, is_kept: Callable[[bytes], bool]) -> Iterator[None]:
+def note_done(writer: FeedWriter, found: Garbage, is_kept: Callable[[bytes], bool]) -> Iterator[None]:
     """Of released versions nothing is left on the nodes: their lists go, and then the note that they are here.
 
     `is_kept`: whether something began to need a chunk since the search; it may use the same list. A list of holes

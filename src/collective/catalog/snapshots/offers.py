@@ -22,7 +22,7 @@ WORTH_ENTRIES = 1000  # behind by less, entries are as quick
 
 
 @dataclass(frozen=True)
-class Offer:
+class OfferedSnapshot:
     """A snapshot of a store feed to start from. `key_name` is the DataStore key of the encrypted version."""
 
     store_id: bytes
@@ -49,7 +49,7 @@ def offer_for(
     return best.entry if start < feed.dropped_seq or (is_quicker and not entries_wanted) else None
 
 
-def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
+def offer_in(writer: FeedWriter, raw: bytes) -> OfferedSnapshot | None:
     """What a verified entry offers, None when the feed here is past it or it points to nothing.
 
     Raises: Corrupt, NotFound (its writer is not known yet).
@@ -64,18 +64,18 @@ def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
     return offer if offer is not None and can_start_from(writer, offer.store_id, offer.base) else None
 
 
-def _offer(entry: ParsedEntry, owner: str, base_seq: int | None = None) -> Offer | None:
+def _offer(entry: ParsedEntry, owner: str, base_seq: int | None = None) -> OfferedSnapshot | None:
     """The first snapshot that an entry points to and lays out, or the one with that base."""
     public = parse_store_public(entry.public_part)
     layouts = {layout.version_id: layout for layout in public.layouts}
     for pointer in public.snapshots:
         if base_seq in (None, pointer.base.seq) and {pointer.public_version, pointer.sealed_version} <= layouts.keys():
             parts = layouts[pointer.public_version], layouts[pointer.sealed_version]
-            return Offer(entry.header.feed_id, owner, pointer.base, *parts, entry.header.key_name)
+            return OfferedSnapshot(entry.header.feed_id, owner, pointer.base, *parts, entry.header.key_name)
     return None
 
 
-def unopened_offers(writer: FeedWriter, now: float) -> list[Offer]:
+def unopened_offers(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
     """For each feed that started from a snapshot without its tree, the oldest one that can give it: not released, not
     before that one, and readable here now."""
     rows = writer.database.rows(
@@ -87,17 +87,17 @@ def unopened_offers(writer: FeedWriter, now: float) -> list[Offer]:
     return [offer for offer in offers if offer and is_readable(writer, offer, now)]
 
 
-def is_readable(writer: FeedWriter, offer: Offer, now: float) -> bool:
+def is_readable(writer: FeedWriter, offer: OfferedSnapshot, now: float) -> bool:
     """Whether this home can fetch and decrypt the encrypted version."""
     return writer.reader.store_key(offer.key_name) is not None and writer.reader.may_read_here(offer.store_id, now)
 
 
-def droppable(writer: FeedWriter, now: float) -> list[Offer]:
+def droppable(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
     """Snapshots whose older entries may go here: both versions held at the copy target, every follower past the base.
 
     The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`).
     """
-    reader, found = writer.reader, dict[bytes, Offer]()
+    reader, found = writer.reader, dict[bytes, OfferedSnapshot]()
     query = "SELECT DISTINCT f.feed_id FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE s.base_seq > f.dropped_seq"
     for store in filter(None, map(reader.find_store, writer.database.column(query))):
         feed = reader.feed(store.feed_id)
@@ -113,7 +113,7 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
     return list(found.values())
 
 
-def _all_past(writer: FeedWriter, offer: Offer, now: float) -> bool:
+def _all_past(writer: FeedWriter, offer: OfferedSnapshot, now: float) -> bool:
     """Whether every other unremoved follower reported a head past the base."""
     store = writer.reader.store(offer.store_id)
     silent = never_connected(writer)  # they start from the snapshot

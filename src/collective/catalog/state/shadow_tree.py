@@ -27,7 +27,7 @@ FIRST_NUMBER = 1 << 32  # far above the ids of feeds, under which their first tr
 
 
 @dataclass(frozen=True)
-class Made:
+class BuiltTree:
     """A whole tree that waits to be shown: a feed's as its entries up to `kept_seq` made it, opened to `opened_seq`."""
 
     tree: int

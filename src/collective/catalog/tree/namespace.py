@@ -32,7 +32,7 @@ _SYNTHETIC_BIT = 1 << (NUMBER_BITS - 1)
 
 
 @dataclass
-class Joined:
+class Namespace:
     """`children`: folder ino -> name -> ino, for synthetic folders and for what stands inside real ones.
 
     `roots`: ino of a DataStore's root -> the DataStore. `synthetic`: inos of folders that only lead somewhere.
@@ -93,13 +93,13 @@ def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, by
 
 def join(
     stores: Sequence[DataStore], own_domain: str, walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int, bool]]
-) -> Joined:
+) -> Namespace:
     """Lay the DataStores, sorted by who was first here, into one tree.
 
     `walk(store, names)` tells how many of the names exist as directories inside a DataStore, the ino of the last,
     and whether a file has the next one.
     """
-    joined = Joined(synthetic={ROOT_INO}, shown=_paths_shown(stores, own_domain))
+    joined = Namespace(synthetic={ROOT_INO}, shown=_paths_shown(stores, own_domain))
     # outer ones first, so that inner ones find them
     for store in sorted(stores, key=lambda one: len(joined.shown[one.feed_id])):
         if not store.is_deleted:
@@ -110,7 +110,7 @@ def join(
     return joined
 
 
-def _keep_readable(joined: Joined, ino: int) -> bool:
+def _keep_readable(joined: Namespace, ino: int) -> bool:
     """Drop what leads to nothing readable from a folder whose own names cannot be read. Whether anything is left."""
     store = joined.roots.get(ino)
     if store is not None and store.readable:
@@ -123,7 +123,7 @@ def _keep_readable(joined: Joined, ino: int) -> bool:
 
 
 def _attach(
-    joined: Joined,
+    joined: Namespace,
     stores: Sequence[DataStore],
     store: DataStore,
     walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int, bool]],

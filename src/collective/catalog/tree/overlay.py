@@ -22,15 +22,15 @@ from collective.catalog.models import DataStore, Inline, Node, content_in, folde
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, InodeRow, apply_operation
 from collective.catalog.tree.overrides import (
-    Base,
     Contents,
     FreshOverride,
-    Kept,
+    LowerLayer,
     NameOverride,
-    Names,
+    NameOverrides,
     NodeOverride,
     Override,
-    Touched,
+    OverridesBySeq,
+    RetainedInode,
     XattrOverride,
 )
 from collective.core.errors import NotFound, Refused
@@ -44,16 +44,16 @@ class Overlay:
     returns None once that is settled. The caller then also calls `pack` after each batch of operations.
     """
 
-    def __init__(self, base: Base, read_content: Callable[[int], Contents | None] | None = None) -> None:
+    def __init__(self, base: LowerLayer, read_content: Callable[[int], Contents | None] | None = None) -> None:
         self._read_content = read_content
         self.base = base  # it may be replaced by a later state of it
         self.nodes: dict[int, NodeOverride] = {}
-        self.names: dict[int, Names] = {}
+        self.names: dict[int, NameOverrides] = {}
         self.overridden_xattrs: dict[int, dict[bytes, XattrOverride]] = {}
         self.fresh: dict[int, FreshOverride] = {}
         self.places: dict[int, NameOverride] = {}  # by ino, a name that was given here
-        self.kept: dict[int, Kept] = {}
-        self._touched = Touched()  # by operations that are not settled
+        self.kept: dict[int, RetainedInode] = {}
+        self._touched = OverridesBySeq()  # by operations that are not settled
         self._unpacked: set[NodeOverride] = set()
 
     def __len__(self) -> int:
@@ -164,7 +164,7 @@ class Overlay:
         if anew or ino not in self.kept:
             node = self.get(ino)
             content = self.content(node) if stat.S_ISREG(node.mode) else None
-            self.kept[ino] = Kept(node, content, dict(self.xattrs(ino)))
+            self.kept[ino] = RetainedInode(node, content, dict(self.xattrs(ino)))
 
     def drop(self, ino: int) -> None:
         """No program has it open any more."""
@@ -252,7 +252,12 @@ class Overlay:
         return found[:limit]
 
     def _merged(
-        self, page: Sequence[tuple[bytes, Node]], names: Names | None, after: bytes, last: bytes | None, limit: int
+        self,
+        page: Sequence[tuple[bytes, Node]],
+        names: NameOverrides | None,
+        after: bytes,
+        last: bytes | None,
+        limit: int,
     ) -> builtins.list[tuple[bytes, Node]]:
         """What a page of the base shows with the names above `after` and up to `last` that were changed here.
 
@@ -460,7 +465,7 @@ class StoreState:
         ino = self._prefix | parent
         names = self._overlay.names.get(ino)
         if names is None:
-            names = self._overlay.names[ino] = Names()
+            names = self._overlay.names[ino] = NameOverrides()
         override = names.by_name.get(name)
         if override is None:
             override = NameOverride(parent=self._shared_ino(parent), name=name)

@@ -69,7 +69,7 @@ class FreshOverride(Override):
     ino: int = 0
 
 
-class Touched:
+class OverridesBySeq:
     """The overrides that each operation touched, by its seq. Neighbouring seqs share one list: 25 bytes for an
     operation, where a list of its own takes 170."""
 
@@ -100,7 +100,7 @@ class Touched:
 
 
 @dataclass(slots=True)
-class Names:
+class NameOverrides:
     """The overridden names of one directory; `order` is their sorted list, from the first listing on."""
 
     by_name: dict[bytes, NameOverride] = field(default_factory=dict)
@@ -126,7 +126,7 @@ class Names:
         return (order[index] for index in range(start, end))
 
 
-class Base(Protocol):
+class LowerLayer(Protocol):
     """What lies below an overlay. Raises NotFound (and Refused) as the catalogue's reader does."""
 
     def get(self, ino: int) -> Node: ...
@@ -141,7 +141,7 @@ class Base(Protocol):
 
 
 @dataclass(slots=True)
-class Kept:
+class RetainedInode:
     """An open file: what it was last seen as, for when its last name goes."""
 
     node: Node

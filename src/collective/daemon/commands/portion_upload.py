@@ -22,7 +22,7 @@ from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import Chunk
 from collective.transfer.content.upload import (
     TICKETS_TRIED,
-    Uploaded,
+    UploadResult,
     encrypt_small_file,
     missing_bytes,
     upload_file,
@@ -67,7 +67,7 @@ class PortionUpload:
         self._describe(put, encrypted.uploaded)
         return encrypted.chunk
 
-    def _describe(self, put: control_pb2.PutFile, uploaded: Uploaded) -> None:
+    def _describe(self, put: control_pb2.PutFile, uploaded: UploadResult) -> None:
         put.layout.CopyFrom(uploaded.layout)
         put.pages.extend(uploaded.pages)
         put.key_pages.extend(uploaded.key_pages)

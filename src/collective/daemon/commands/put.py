@@ -81,7 +81,7 @@ class PutResult:
 
 
 @dataclass(frozen=True)
-class _Ready:
+class _UploadedFile:
     """A file whose content is where the commit says it is; `sent_bytes` of it were not there before."""
 
     file: LocalFile
@@ -89,11 +89,11 @@ class _Ready:
     sent_bytes: int
 
 
-_Outcomes = dict[bytes, _Ready | CollectiveError]  # by path in the library
+_Outcomes = dict[bytes, _UploadedFile | CollectiveError]  # by path in the library
 
 
 @dataclass(frozen=True)
-class _Stored:
+class _CommittedBatch:
     """What was committed together, to wait for its level."""
 
     reply: control_pb2.CommitReply
@@ -134,7 +134,7 @@ async def put_path(
         if removal is not None:
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
-        stored: list[_Stored] = []
+        stored: list[_CommittedBatch] = []
         parts, standing = _by_datastore(side, files, owner)
         for store, part in parts:
             put = _Put(control, side, store, owner, result, progress, removal, level_timeout_seconds)
@@ -194,12 +194,12 @@ class _Put:
     removal: SourceRemoval | None
     level_timeout_seconds: float
     _gate: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
-    _stored: list[_Stored] = field(default_factory=list)
+    _stored: list[_CommittedBatch] = field(default_factory=list)
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
 
-    async def run(self, files: Sequence[LocalFile], level: str | None) -> list[_Stored]:
+    async def run(self, files: Sequence[LocalFile], level: str | None) -> list[_CommittedBatch]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
         self._linked = {file.same_file for file in files}
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
@@ -228,7 +228,7 @@ class _Put:
 
     # ------------------------------------------------------------ contents
 
-    async def _encrypt(self, portion: list[LocalFile]) -> list[_Ready]:
+    async def _encrypt(self, portion: list[LocalFile]) -> list[_UploadedFile]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
         outcomes: _Outcomes = {}
         left = portion
@@ -237,12 +237,12 @@ class _Put:
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
                 break
         for file in portion:
-            if file.path in self._linked and isinstance(outcomes[file.path], _Ready) and file.was_replaced():
+            if file.path in self._linked and isinstance(outcomes[file.path], _UploadedFile) and file.was_replaced():
                 # its other names would get a content that they never had
                 outcomes[file.path] = Conflict(f"{file.source} was replaced meanwhile", "put it again")
             if isinstance(error := outcomes[file.path], CollectiveError):
                 self._fail(file, error)
-        return [one for file in portion if isinstance(one := outcomes[file.path], _Ready)]
+        return [one for file in portion if isinstance(one := outcomes[file.path], _UploadedFile)]
 
     async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
         """What became of each file. Refused: the node does not take the ticket any more."""
@@ -273,7 +273,7 @@ class _Put:
             size_bytes = put.content.size_bytes
             self.progress.of_file()(size_bytes)
             was_sent = not put.content.version_id or bool(chunk.keys() & sent)  # with the commit, or a chunk
-            found[file.path] = _Ready(file, put, size_bytes if was_sent else 0)
+            found[file.path] = _UploadedFile(file, put, size_bytes if was_sent else 0)
             sent -= chunk.keys()  # the same bytes in another file were not sent again
         return found
 
@@ -306,7 +306,7 @@ class _Put:
             except ABOUT_ONE_FILE as error:
                 advance(0)
                 return {file.path: error.bare()}
-        return {file.path: _Ready(file, put, sent)}
+        return {file.path: _UploadedFile(file, put, sent)}
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
@@ -344,7 +344,7 @@ class _Put:
 
     # ------------------------------------------------------------ commits
 
-    async def _commit(self, ready: list[_Ready], *, is_sent_again: bool = False) -> None:
+    async def _commit(self, ready: list[_UploadedFile], *, is_sent_again: bool = False) -> None:
         """All in one, or where something does not fit, one by one; what the nodes lack by now is sent again, once."""
         for one in ready:
             if one.file.same_file in self._errors:  # it would become a name of an older file that stands there
@@ -363,7 +363,9 @@ class _Put:
             else:
                 self._fail(ready[0].file, error)
             return
-        self._stored.append(_Stored(reply, [one.put.content.version_id for one in ready if one.put.content.version_id]))
+        self._stored.append(
+            _CommittedBatch(reply, [one.put.content.version_id for one in ready if one.put.content.version_id])
+        )
         files = [one for one in ready if stat.S_ISREG(one.put.mode)]
         self.result.files += len(files)
         self.result.staged += len(files) if reply.staged else 0
@@ -376,7 +378,7 @@ class _Put:
             await self._remove_sources(self.removal, ready, reply)
 
     async def _remove_sources(
-        self, removal: SourceRemoval, ready: list[_Ready], reply: control_pb2.CommitReply
+        self, removal: SourceRemoval, ready: list[_UploadedFile], reply: control_pb2.CommitReply
     ) -> None:
         """Remove the sources of what was just committed, as soon as it has reached the level that was asked for."""
         files = [one.file for one in ready]
@@ -397,7 +399,7 @@ class _Put:
             self._unsafe.update(self._linked.intersection(file.path for file in files))
             removal.keep(files, "a storage node has failed meanwhile; put it again")
 
-    async def _is_on_nodes(self, ready: list[_Ready]) -> bool:
+    async def _is_on_nodes(self, ready: list[_UploadedFile]) -> bool:
         """Whether nodes that answer have all chunks now. A commit may wait long after its own check, and checks nothing
         of a version that stays."""
         if any(one.file.same_file in self._unsafe for one in ready):
@@ -409,7 +411,7 @@ class _Put:
                 chunks += known_chunks(self.side.reader, (self.store.feed_id, put.content.version_id))
         return not chunks or await nodes_have(self.control, self.side, large[0].path, self.owner, chunks)
 
-    def _request(self, ready: list[_Ready]) -> control_pb2.CommitRequest:
+    def _request(self, ready: list[_UploadedFile]) -> control_pb2.CommitRequest:
         request = new_commit()
         if len(ready) == 1 and ready[0].file.has_content:
             request.put_file.CopyFrom(ready[0].put)
@@ -421,7 +423,7 @@ class _Put:
 
 
 async def _await_level(
-    control: CoordinatorCalls, stored: list[_Stored], timeout_seconds: float, result: PutResult
+    control: CoordinatorCalls, stored: list[_CommittedBatch], timeout_seconds: float, result: PutResult
 ) -> None:
     """Wait for the entry, which has names and small contents, then for each version in turn: that may be of an earlier
     entry. The result carries the lowest level reached."""

@@ -23,11 +23,11 @@ from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE, bucket_of
 from collective.daemon.path_blocks import PathBlocks
-from collective.daemon.runtime import Writer
+from collective.daemon.runtime import WriterThread
 from collective.health.history import HealthHistory
 from collective.identity import PeerIdentity, TrustStore, load_certificate
 from collective.net.data.dial import Dialer
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.head_backup import NodeHeads, compare_heads
@@ -79,13 +79,13 @@ class HomeContext:
     settings: CoordinatorSettings
     copy_rate: RateSchedule  # of all copies that leave this home
     trust: TrustStore
-    paths: Paths
+    paths: PathTable
     peer_directory: PeerDirectory
     coordinators: PeerCalls  # its connections also lead to own nodes
     dial: Dialer
     nodes: NodeDirectory
     tickets: TicketIssuer
-    writer: Writer
+    writer: WriterThread
     choose_members: ChooseMembers
     history: HealthHistory
     endpoints: list[feed_pb2.Endpoint]
@@ -185,13 +185,13 @@ def open_context(
     if not home.database.exists() and not heads.feeds():
         heads.note_recovered()  # only `identity/` was brought back: what it signed is with others alone
     catalog = home.catalog_opener(clock, observer, heads=heads)(home_keys, root)
-    catalog.write = writer = Writer()
+    catalog.write = writer = WriterThread()
     own_domain = home_keys.coordinator.identity.member_domain
     trust = TrustStore(home_keys.coordinator.root, own_domain)
     certificates = Certificates(home.identity, catalog, home_keys.coordinator, trust, clock, observer)
     certificates.renew()
     trust.limit_to(config.federation.trusted_domains)
-    paths = Paths(clock, rules=config.network.path_rules())
+    paths = PathTable(clock, rules=config.network.path_rules())
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes

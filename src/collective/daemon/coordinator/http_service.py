@@ -10,7 +10,7 @@ from collective.core.errors import CollectiveError, Conflict
 from collective.core.observe import Observer
 from collective.health import Finding
 from collective.net.endpoints import join_host_port, parse_host_port
-from collective.web import DEFAULT_HTTP, Sources, listen_http
+from collective.web import DEFAULT_HTTP, StatusSources, listen_http
 
 NO_HTTP = "none"
 AGAIN_SECONDS = 15.0  # a VPN's address may come up later than this process, another program may end
@@ -24,7 +24,7 @@ class HttpService:
     address: str = ""
     failed: str = field(default="", init=False)
 
-    async def run(self, place: str, names: Sequence[str], sources: Sources) -> None:
+    async def run(self, place: str, names: Sequence[str], sources: StatusSources) -> None:
         """Serve at `place`; "": at the default one, or a free port when that is taken. Ends by cancellation."""
         if place == NO_HTTP:
             return

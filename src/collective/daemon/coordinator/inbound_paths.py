@@ -18,7 +18,7 @@ from collective.net.port_mapping.packets import NONCE_BYTES
 from collective.transfer.peers.nat_traversal import NatTraversal, is_indirect
 from collective.transfer.peers.path_checks import PathProbes
 from collective.transfer.peers.reverse_client import ReverseClient
-from collective.transfer.peers.reverse_server import Pace, ReverseServer
+from collective.transfer.peers.reverse_server import RateLimiter, ReverseServer
 from collective.transfer.peers.seen_address import SeenAddresses
 
 SAVE_SECONDS = 60.0  # until the peer directory is saved again after a failure, when nothing changes
@@ -37,7 +37,7 @@ class InboundPaths:
         ).digest()
         self.router = RouterPorts(nonce, context.observer, self._publish, context.home, connected=places)
         self.arrivals = Arrivals()
-        pace = Pace(context.config.network.forward_rate, context.clock)
+        pace = RateLimiter(context.config.network.forward_rate, context.clock)
         self.waiting = ReverseServer(self.arrivals, pace, context.observer, context.nodes.places_of)
 
     async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str], server: DataServer) -> None:

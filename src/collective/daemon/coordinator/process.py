@@ -34,7 +34,7 @@ from collective.net.endpoints import join_host_port, parse_host_port, reached_fr
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
 from collective.transfer.nodes.record import EmbeddedNode
-from collective.web import SharedReport, Sources
+from collective.web import SharedReport, StatusSources
 from collective.wire import feed_pb2, lane_pb2
 
 NODE_START_SECONDS = 20.0
@@ -97,7 +97,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
 
 
 async def _serve(
-    parts: CoordinatorServices, server: DataServer, here: feed_pb2.Endpoint, sources: Sources, stop: asyncio.Event
+    parts: CoordinatorServices, server: DataServer, here: feed_pb2.Endpoint, sources: StatusSources, stop: asyncio.Event
 ) -> None:
     """`here`: the ports that are listened on, as this machine reaches them."""
     context, settings, leases = parts.context, parts.context.settings, parts.writing.leases
@@ -237,7 +237,7 @@ async def _report_refusals(parts: CoordinatorServices) -> None:
         parts.context.observer.error("home.access_lost", reason=reason)
 
 
-def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
+def _sources(parts: CoordinatorServices, server: RpcServer) -> StatusSources:
     """The data of the web pages."""
     context = parts.context
     if not dashboard_token(context.home):
@@ -250,7 +250,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         document = await asyncio.to_thread(access_document, context.catalog, context.clock.wall(), sent)
         return {**document, "mounts": context.home.read_mounts(in_any_container=True)}
 
-    return Sources(
+    return StatusSources(
         # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape
         report=SharedReport(partial(parts.status.look, fresh=False), context.clock),
         not_ready=lambda: "the storage node has not started yet" if nodes.embedded.log and not nodes.all() else "",

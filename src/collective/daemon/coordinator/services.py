@@ -17,7 +17,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
-from collective.gossip import LAN, WAN, Self
+from collective.gossip import LAN, WAN, LocalMember
 from collective.mount.journal.directory import journals_bytes, unfinished_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
@@ -61,7 +61,7 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
         catalog=context.catalog,
         coordinators=context.coordinators,
         finder=Discovery([("lan", local_discovery.places), *dns], context.clock),
-        own=Self(
+        own=LocalMember(
             address=context.own.address,
             certificates=(
                 keys.signing_certificate.public_bytes(Encoding.DER),
@@ -117,7 +117,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
 
 
 @dataclass(frozen=True)
-class Writing:
+class WriteServices:
     """The services that take changes. `start` it when the coordinator serves, `close` it before the connections end."""
 
     leases: LeaseService
@@ -159,7 +159,7 @@ def _journal_disk(mounts: Path) -> JournalDisk:
         raise disk_failure(error, f"{mounts} does not tell its free space") from error
 
 
-def build_writing(context: HomeContext, life: Callable[[str], int]) -> Writing:
+def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServices:
     """`life` is another one of a member's at each of its starts, 0 while it cannot be reached.
 
     The file `leases-out` is in the home while leases may be out; it outlives a crash of this process.
@@ -189,7 +189,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> Writing:
     )
     context.nodes.promised_bytes = lambda: leases.waiting_bytes
     outbox_sender = OutboxSender(catalog, coordinators, life)
-    return Writing(
+    return WriteServices(
         leases=leases,
         outbox_sender=outbox_sender,
         submit=CommitService(

@@ -25,7 +25,7 @@ from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.examiner import Examiner
-from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.kept_copies import KeptCopies, PopularCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
@@ -57,7 +57,7 @@ class Storage:
         provider = RpcTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present, away = context.peer_directory.present, context.peer_directory.away
-        elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present, away)
+        elsewhere = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present, away)
         nodes.on_restart = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(

@@ -21,7 +21,7 @@ from collective.catalog import Reader, VersionReference, is_returning, is_upgrad
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import locked_file
-from collective.core.full_seconds import Pauses
+from collective.core.full_seconds import IdleBackoff
 from collective.core.observe import Observer
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
@@ -75,7 +75,9 @@ class _Parts:
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
-    pauses: Pauses = field(default_factory=Pauses)  # of background work; they end when a program reads or writes
+    pauses: IdleBackoff = field(
+        default_factory=IdleBackoff
+    )  # of background work; they end when a program reads or writes
 
 
 async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_descriptor: int = -1) -> None:

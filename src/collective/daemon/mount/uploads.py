@@ -19,7 +19,7 @@ from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.upload import TICKETS_TRIED, Previous, upload_content, upload_whole
+from collective.transfer.content.upload import TICKETS_TRIED, BaseVersion, upload_content, upload_whole
 from collective.wire import control_pb2, feed_pb2
 
 BeginUpload = Callable[[bytes, int], Awaitable[control_pb2.BeginUploadReply]]
@@ -63,7 +63,7 @@ class Uploader:
             previous = None
             if content.previous is not None:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
-                previous = Previous(source.layout, source.chunks)
+                previous = BaseVersion(source.layout, source.chunks)
             send = partial(upload_content, content, plan.plan, changed=content.changed, previous=previous)
             uploaded = await upload_whole(plan.client, send)
         except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan

@@ -43,7 +43,7 @@ MAXIMUM_HELD = 65_536  # some 30 MB; a mount that writes without a rest asks aga
 MAXIMUM_KNOWN_NAMES = 65_536  # names remembered as absent in one directory; beyond it the catalogue is asked again
 
 
-class _Held:
+class _HeldLease:
     __slots__ = ("absent", "certain_since", "names")
 
     def __init__(self, now: float, names: set[bytes] | None = None) -> None:
@@ -68,7 +68,7 @@ class Leases:
         self._now = now
         self._sleep = sleep
         self._session = committer.session
-        self._held = BoundedMap[DirectoryKey, _Held](MAXIMUM_HELD)  # granted in that session
+        self._held = BoundedMap[DirectoryKey, _HeldLease](MAXIMUM_HELD)  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
@@ -82,7 +82,7 @@ class Leases:
         """Whether all of them are held at this moment; true until the caller's next `await`."""
         return all(map(self._valid, keys))
 
-    def _valid(self, key: DirectoryKey) -> _Held | None:
+    def _valid(self, key: DirectoryKey) -> _HeldLease | None:
         """The lease, if it may be used at this moment."""
         self._follow_session()
         held = self._held.get(key)
@@ -121,7 +121,7 @@ class Leases:
             term_seconds = await self._committer.lease_directory(*key)
             self._follow_session()
             if term_seconds is not None and key not in self._recalled and session == self._session:
-                self._held.setdefault(key, _Held(self._now()))
+                self._held.setdefault(key, _HeldLease(self._now()))
                 self.on_granted(*key)
         finally:
             self._recalled.discard(key)
@@ -154,7 +154,7 @@ class Leases:
     def made(self, key: DirectoryKey, parent: DirectoryKey) -> None:
         """This mount made a directory. If it holds the parent's lease, it holds the new, empty directory's too."""
         if self._valid(parent):
-            self._held[key] = _Held(self._now(), set())
+            self._held[key] = _HeldLease(self._now(), set())
 
     def knows_absent(self, key: DirectoryKey, name: bytes) -> bool:
         """Whether it is certain, without a call, that the directory has no such name."""

@@ -18,7 +18,7 @@ from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
-from collective.mount.files.kernel_cache import Entry, KernelCache, Stale
+from collective.mount.files.kernel_cache import Entry, Invalidation, KernelCache
 from collective.mount.files.listings import Listings
 from collective.mount.files.looked_up_again import LookedUpAgain
 from collective.mount.files.open_files import OpenedFile, OpenFiles
@@ -313,7 +313,7 @@ class FileSystem:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one
         ended. The node as it is after that."""
         if self._kernel_cache.has_other_attributes(node):
-            await self._files.take_back(Stale(node.ino, attributes_only=True))
+            await self._files.take_back(Invalidation(node.ino, attributes_only=True))
             with suppress(NotFound):
                 return self._view.get(node.ino)
         return node
@@ -331,7 +331,7 @@ class FileSystem:
                 with suppress(NotFound):  # the folder is gone too
                     await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
-                await self._files.drop_name(Stale(*entry), holds_inode=holds_inode)
+                await self._files.drop_name(Invalidation(*entry), holds_inode=holds_inode)
                 is_stale = True
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")

@@ -33,7 +33,7 @@ ATTRIBUTES_SECONDS = 1.0  # how often attributes are compared where names need n
 
 
 @dataclass(frozen=True, slots=True)
-class Stale:
+class Invalidation:
     """The kernel must drop what it has cached of inode `ino` (its pages stay with `attributes_only`), or, with a
     `name`, that entry of the directory `ino`."""
 
@@ -167,12 +167,12 @@ class KernelCache:
                 stale.append(entry)
         return stale
 
-    def stale_named(self, names: Container[bytes]) -> Iterator[Stale | None]:
+    def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
         """As `stale`, of the entries with one of these names alone."""
         for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
-            yield None if self._entry(*entry) == ino else Stale(*entry)
+            yield None if self._entry(*entry) == ino else Invalidation(*entry)
 
-    def taken_back(self, batch: Sequence[Stale], began: float) -> None:
+    def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
         """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""
         for stale in batch:
             if stale.name is not None:
@@ -180,7 +180,7 @@ class KernelCache:
                 if cached is not None and cached[1] <= began:
                     self.take_entry((stale.ino, stale.name))
 
-    def stale(self, now: float) -> Iterator[Stale | None]:
+    def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
         self._forget(now)
         # once for each directory: what changes after a lease's end is looked at after that
@@ -212,7 +212,7 @@ class KernelCache:
             for name, current in self._listed(parent_ino, sorted(wanted)):
                 cached_ino = entries.pop((parent_ino, name), None)
                 if cached_ino is not None and current.ino != cached_ino:
-                    yield Stale(parent_ino, name)
+                    yield Invalidation(parent_ino, name)
                 elif current.ino in nodes:
                     yield self._compared(nodes.pop(current.ino), current)
                 else:
@@ -220,7 +220,7 @@ class KernelCache:
         for node in nodes.values():
             yield self._compared(node, self._present(node.ino))
         for (parent_ino, name), ino in entries.items():
-            yield None if self._entry(parent_ino, name) == ino else Stale(parent_ino, name)
+            yield None if self._entry(parent_ino, name) == ino else Invalidation(parent_ino, name)
 
     def _listed(self, parent_ino: int, names: Sequence[bytes]) -> Iterator[tuple[bytes, Node]]:
         """What stands under sorted names of a folder, as long as a page has enough of them to be worth its question.
@@ -240,7 +240,7 @@ class KernelCache:
                 return
             begin = end
 
-    def _compared(self, cached: Node, current: Node | None) -> Stale | None:
+    def _compared(self, cached: Node, current: Node | None) -> Invalidation | None:
         """What the kernel has to drop of an inode; that is no longer expected to be cached then."""
         if current is not None and (current == cached or _attributes(current) == _attributes(cached)):
             return None
@@ -248,8 +248,10 @@ class KernelCache:
             return None
         self._sizes_dropped[cached.ino] = cached.size_bytes
         if current is not None and stat.S_IFMT(current.mode ^ cached.mode) and (entry := self.name_of(cached.ino)):
-            return Stale(*entry)  # merged mounts number by path, and the kernel takes a new type only from a lookup
-        return Stale(cached.ino)
+            return Invalidation(
+                *entry
+            )  # merged mounts number by path, and the kernel takes a new type only from a lookup
+        return Invalidation(cached.ino)
 
     def owed_in(self, now: float) -> float | None:
         """In how many seconds the entries that the last comparison left out are to be compared; None when it left none

@@ -38,7 +38,7 @@ from collective.mount.files.handles import (
     KnownEnds,
     OpenInode,
 )
-from collective.mount.files.kernel_cache import Stale
+from collective.mount.files.kernel_cache import Invalidation
 from collective.mount.files.prefetch import Prefetcher
 from collective.mount.library_interface import Names, Preparation
 from collective.mount.read.contents import content_key
@@ -60,7 +60,7 @@ LOCK_LOOK_SECONDS, LONGEST_LOCK_LOOK_SECONDS = 0.02, 1.0
 """How often it is looked whether a lock is gone: a program may hold it for a query, or for as long as it runs."""
 
 
-async def _nothing_cached(stale: Stale) -> None:
+async def _nothing_cached(stale: Invalidation) -> None:
     """Without a kernel there is nothing to invalidate."""
 
 
@@ -97,7 +97,7 @@ class OpenFiles:
         self.ends = KnownEnds()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
-        self.take_back: Callable[[Stale], Coroutine[None, None, None]] = _nothing_cached
+        self.take_back: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
         """Has the kernel drop a name, attributes or pages."""
         self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
 
@@ -106,7 +106,7 @@ class OpenFiles:
         if self.revalidate is not None:
             await asyncio.wait({self._dropping.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
-    async def drop_name(self, name: Stale, *, holds_inode: bool) -> None:
+    async def drop_name(self, name: Invalidation, *, holds_inode: bool) -> None:
         """Have the kernel drop a name, for which it locks the folder. A request that `holds_inode` waits only briefly:
         an unlink or rename may hold the folder until it gets that inode."""
         timeout = REVALIDATE_SECONDS if holds_inode else None
@@ -253,7 +253,7 @@ class OpenFiles:
         self._use(opened, contents)
         opened.seen = counter
 
-    def stale(self) -> Iterator[Stale | None]:
+    def stale(self) -> Iterator[Invalidation | None]:
         """As `KernelCache.stale`, for the pages of open files. The kernel itself drops them only when it learns of
         another size or date, and for a mapping it never asks. The next read changes to the new content, not this: a
         program could lock the file before its pages are dropped, and read parts of both."""
@@ -264,7 +264,7 @@ class OpenFiles:
             elif opened.handles:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
                     opened.pages_key = self._key(self._view.content(self._view.get(opened.ino)))
-            yield None if opened.pages_key in (None, before) else Stale(opened.ino)
+            yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
 
     def as_read(self, node: Node) -> Node:
         """The node of the content that programs read. From now on that is the one whose size the kernel is sent here: a
@@ -292,7 +292,7 @@ class OpenFiles:
             if self.is_locked(opened.ino):
                 continue
             reads = opened.cached_reads
-            await self.take_back(Stale(opened.ino))
+            await self.take_back(Invalidation(opened.ino))
             if opened.cached_reads == reads and opened.keeps and not self.is_locked(opened.ino):
                 self._renew(opened)
 
@@ -418,7 +418,7 @@ class OpenFiles:
     async def _drop_pages(self, opened: OpenInode) -> None:
         """Have the kernel drop the pages that it has or waits for."""
         reads = opened.cached_reads
-        await self.take_back(Stale(opened.ino))
+        await self.take_back(Invalidation(opened.ino))
         opened.dropped_reads = max(opened.dropped_reads, reads)
 
     def attributes_changed(self, node: Node) -> None:

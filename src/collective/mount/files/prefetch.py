@@ -80,7 +80,7 @@ DISTANT_STEP = 4  # what the program asks for next waits behind them
 
 
 @dataclass(slots=True)
-class _Planned:
+class _PlannedFile:
     """A file that is expected. `is_begun`: its first bytes were asked for; `is_decrypted`: from a near home."""
 
     entry: Entry
@@ -103,10 +103,10 @@ class _Plan:
     credit: int = 1
     spans_folders: bool = False
     has_distant: bool = False
-    files: dict[int, _Planned] = field(default_factory=dict)
+    files: dict[int, _PlannedFile] = field(default_factory=dict)
     overtaken: deque[int] = field(default_factory=lambda: deque(maxlen=MOST_SKIPPED))
 
-    def hit(self, ino: int) -> _Planned:
+    def hit(self, ino: int) -> _PlannedFile:
         """A planned file was opened; in an order, those before it were skipped."""
         self.hits += 1
         while self.order is not None and (skipped := next(iter(self.files))) != ino:
@@ -129,7 +129,7 @@ class _Plan:
         most = min(FIRST_WITHOUT_ORDER + MORE_FOR_A_HIT * self.hits, MOST_WITHOUT_ORDER)
         return max(0, min(most - len(self.files), 2 * (self.opened + MISSES_WITHOUT_ORDER), LARGEST_STEP))
 
-    def due(self, *, beside_film: bool) -> list[_Planned]:
+    def due(self, *, beside_film: bool) -> list[_PlannedFile]:
         """The files of distant homes that are worth their calls now."""
         if not self.has_distant or (self.spans_folders and (beside_film or self.credit <= 0)):
             return []
@@ -142,7 +142,7 @@ class _Plan:
             return []
         return [file for file in self.files.values() if not file.is_begun][:DISTANT_STEP]
 
-    def to_decrypt(self) -> list[_Planned]:
+    def to_decrypt(self) -> list[_PlannedFile]:
         """The next files of near homes, once all that were decrypted are opened."""
         first = next(iter(self.files.values()), None)
         if self.order is None or first is None or first.is_distant or first.is_decrypted:
@@ -337,14 +337,14 @@ class Prefetcher:
             if not file.is_decrypted:  # nor have those behind it arrived
                 break
 
-    def _next_files(self, plan: _Plan, scan: _Scan, count: int) -> dict[int, _Planned]:
+    def _next_files(self, plan: _Plan, scan: _Scan, count: int) -> dict[int, _PlannedFile]:
         """Up to so many files behind the plan that are worth fetching."""
-        found: dict[int, _Planned] = {}
+        found: dict[int, _PlannedFile] = {}
         if plan.rest is None or count <= 0:
             return found
         for looked_at, entry in enumerate(plan.rest, start=1):
             if entry and has_chunks(entry.node) and scan.wants(entry.name) and (content := self._unread(entry.node)):
-                found[entry.node.ino] = _Planned(entry, content)
+                found[entry.node.ino] = _PlannedFile(entry, content)
                 self._scans[entry.folder] = scan
             if len(found) >= count or looked_at >= MOST_LOOKED_AT:
                 return found

@@ -26,11 +26,11 @@ from typing import TypeVar
 from typing_extensions import Buffer
 
 from collective.core.errors import CollectiveError, Full
-from collective.core.full_seconds import Pauses
+from collective.core.full_seconds import IdleBackoff
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.mount.journal import records
-from collective.mount.journal.live_records import LiveRecords, Standing, read_standing
+from collective.mount.journal.live_records import LiveRecord, LiveRecords, read_standing
 from collective.mount.journal.records import (
     BaseRecord,
     FillRecord,
@@ -68,7 +68,7 @@ class Journal:
         self._live = LiveRecords(self._segments)
         self._next_seq = found.next_seq + 1  # after the boot record
         self.space = JournalRoom(folder, settings, sum(segment.end for segment in found.segments))
-        self.pauses = Pauses()
+        self.pauses = IdleBackoff()
         """Of work on what the journal holds; over at the next record."""
         self._compacting = False
         self._unrecorded: list[int] = []  # settled in memory, said with the next record
@@ -304,7 +304,7 @@ class Journal:
         self._drop_settled()
         return number not in self._segments
 
-    def _write_again(self, one: Standing) -> None:
+    def _write_again(self, one: LiveRecord) -> None:
         flags = one.flags
         if self._live.is_disowned(one.seq):
             if not one.data_bytes:  # only data is read back

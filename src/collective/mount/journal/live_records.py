@@ -21,7 +21,7 @@ from collective.mount.journal.segments import Segment
 RECORD_BYTES = 256  # what a record takes beside its data, about
 
 
-class Place(NamedTuple):
+class RecordLocation(NamedTuple):
     """The record's segment; the segment, position and size of a write's data."""
 
     number: int
@@ -35,7 +35,7 @@ class LiveRecords:
 
     def __init__(self, segments: Mapping[int, Segment]) -> None:
         self._segments = segments
-        self._places: dict[int, Place] = {}
+        self._places: dict[int, RecordLocation] = {}
         self._disowned: set[int] = set()
         self.size_bytes = 0
         """About what it would take to write all of them again."""
@@ -58,7 +58,7 @@ class LiveRecords:
         """The record stands in segment `number`, its data in `data_number` (0: the same); also of one that moved."""
         if seq in self._places:
             self.drop((seq,))
-        self._places[seq] = Place(number, data_number or number, position, size_bytes)
+        self._places[seq] = RecordLocation(number, data_number or number, position, size_bytes)
         self.size_bytes += size_bytes + RECORD_BYTES
         self._segments[number].live += 1
         if data_number not in (0, number):
@@ -106,7 +106,7 @@ class LiveRecords:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class LiveRecord:
     """A record to be written again; `data_bytes` of its payload's end are a write's data."""
 
     kind: Kind
@@ -116,7 +116,7 @@ class Standing:
     data_bytes: int = 0
 
 
-def read_standing(places: Mapping[Segment, int], seqs: Collection[int]) -> Sequence[Standing]:
+def read_standing(places: Mapping[Segment, int], seqs: Collection[int]) -> Sequence[LiveRecord]:
     """The records of these seqs, in order; `places` are the segments that they and their data stand in, and where each
     ended. Raises: Corrupt, Unreachable."""
     segments = {segment.number: segment for segment in places}
@@ -129,14 +129,14 @@ def read_standing(places: Mapping[Segment, int], seqs: Collection[int]) -> Seque
     return [_standing(*last[seq], segments) for seq in sorted(last)]
 
 
-def _standing(segment: Segment, header: Header, begin: int, segments: Mapping[int, Segment]) -> Standing:
+def _standing(segment: Segment, header: Header, begin: int, segments: Mapping[int, Segment]) -> LiveRecord:
     payload = segment.read(begin, header.size_bytes)
     record = decode(header, payload, segment.number, begin)
     if not isinstance(record, WriteRecord):
-        return Standing(Kind(header.kind), header.flags, header.seq, payload)
+        return LiveRecord(Kind(header.kind), header.flags, header.seq, payload)
     source = segments.get(record.segment)
     if source is None:
         raise Corrupt(f"the data of record {header.seq} is not where it should be")
     data = source.read(record.position, record.size_bytes)
     kind, head = pack_write(record.ino, record.offset, record.time_ns, record.store_id)
-    return Standing(kind, header.flags, header.seq, head + data, record.size_bytes)
+    return LiveRecord(kind, header.flags, header.seq, head + data, record.size_bytes)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from collective.core.observe import Observer
 from collective.core.tasks import finish
-from collective.mount.files.kernel_cache import KernelCache, Stale
+from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.library_interface import Names
 
 CHANGE_POLL_SECONDS = 0.5
@@ -33,7 +33,7 @@ class Invalidator:
     """
 
     kernel_cache: KernelCache
-    note: Callable[[Stale], None]
+    note: Callable[[Invalidation], None]
     observer: Observer
     on_change: Callable[[], None] = lambda: None  # called before anything is compared
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -61,7 +61,7 @@ class Invalidator:
                 self.observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
             changes = None
 
-    async def follow_open_files(self, stale_pages: Callable[[], Iterable[Stale | None]]) -> None:
+    async def follow_open_files(self, stale_pages: Callable[[], Iterable[Invalidation | None]]) -> None:
         """Runs beside `follow_changes`, for the pages of open files. A torrent client has thousands, so this has its
         own pace."""
         while await self._changed.wait():
@@ -76,9 +76,9 @@ class Invalidator:
         """Have the kernel forget stale entries with these names now."""
         await self._invalidate_stale(self.kernel_cache.stale_named(set(names)))
 
-    async def _invalidate_stale(self, found: Iterable[Stale | None]) -> int:
+    async def _invalidate_stale(self, found: Iterable[Invalidation | None]) -> int:
         """Returns how many were compared."""
-        batch: list[Stale] = []
+        batch: list[Invalidation] = []
         compared = 0
         for compared, stale in enumerate(found, start=1):
             if stale is not None:
@@ -91,7 +91,7 @@ class Invalidator:
         await self.invalidate(*batch)
         return compared
 
-    async def invalidate(self, *batch: Stale) -> None:
+    async def invalidate(self, *batch: Invalidation) -> None:
         """Have the kernel forget these; it has when this returns."""
 
         def send() -> None:

@@ -30,7 +30,7 @@ from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
 from collective.core.tasks import run_all
 from collective.mount.files.file_system import FileSystem
-from collective.mount.files.kernel_cache import KernelCache, Stale
+from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
 from collective.mount.kernel.cache_invalidation import Invalidator
@@ -195,7 +195,7 @@ async def _serving(
         observer.info("mount.stopped", reads=reader.statistics.reads, read_bytes=reader.statistics.read_bytes)
 
 
-def _note(root_ino: int, observer: Observer, stale: Stale) -> None:
+def _note(root_ino: int, observer: Observer, stale: Invalidation) -> None:
     """Have the kernel forget. In a thread: may wait for requests that the event loop answers."""
     ino = KERNEL_ROOT_INO if stale.ino == root_ino else stale.ino
     try:

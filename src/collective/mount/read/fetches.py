@@ -28,7 +28,7 @@ from collective.core.tasks import Tasks
 from collective.mount.library_interface import Source
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content
-from collective.mount.read.queues import Done, FetchQueue, Line
+from collective.mount.read.queues import Done, FetchQueue, RemoteQueue
 from collective.mount.read.read_ahead import RUN_BYTES, Span
 from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
@@ -60,7 +60,7 @@ class Fetches:
         self._unpinned = asyncio.Event()
         self._ahead_count = 0
         self._all = FetchQueue()
-        self._lines: defaultdict[str, Line] = defaultdict(Line)
+        self._lines: defaultdict[str, RemoteQueue] = defaultdict(RemoteQueue)
         self.count = 0
         """Under way now."""
         self._deferred: dict[Content, None] = {}  # their read-ahead waits for a fetch to end
@@ -158,7 +158,7 @@ class Fetches:
             return line.copies, window_bytes - line.films.size_bytes
         return content.copy_fetches if is_copy else content.fetches, source.ahead_bytes
 
-    def beside_film(self, source: Source) -> Line | None:
+    def beside_film(self, source: Source) -> RemoteQueue | None:
         """The line to the source's home, if that is distant and a film plays from there."""
         line = self._lines.get(source.distant_home or "")
         return line if line and asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS else None

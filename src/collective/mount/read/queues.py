@@ -56,7 +56,7 @@ class FetchQueue:
 
 
 @dataclass(slots=True)
-class Line:
+class RemoteQueue:
     """The fetches from one distant home; the last one for a film began at `played_at`. `deadlines`: of those who
     wait for them."""
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Described:
+class ChangeDescription:
     """One change as people read it. `number`: for `pending --discard`; 0 when it cannot be discarded."""
 
     change: str

@@ -41,7 +41,7 @@ def _hole_bytes(base: Base) -> int:
     return base.hole_bytes if isinstance(base, VersionReference) else 0
 
 
-class Frozen(NamedTuple):
+class FrozenContent(NamedTuple):
     """A content to be sent: everything up to seq `upto` except what lies in [keep_start, keep_end)."""
 
     ino: int
@@ -75,7 +75,7 @@ class Frozen(NamedTuple):
             ranges.append((self.base_limit, min(self.previous.size_bytes, self.size_bytes)))
         return merge_ranges(ranges)
 
-    def without_chunk_at(self, offset: int) -> Frozen:
+    def without_chunk_at(self, offset: int) -> FrozenContent:
         """The content without what was written into one chunk. The file's last chunk is left out, or as in the base."""
         start = offset - offset % MAX_CHUNK_SIZE_BYTES
         end = start + MAX_CHUNK_SIZE_BYTES
@@ -129,8 +129,8 @@ class DirtyFile:
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 
     # the flush under way, and the next
-    frozen: Frozen | None = None
-    _mark: Frozen | None = None  # what the next freeze takes
+    frozen: FrozenContent | None = None
+    _mark: FrozenContent | None = None  # what the next freeze takes
     _last_end: int = 0  # of the last write: a growing flush leaves out that chunk
     _cut_until_mark: int = _NEVER  # the shortest that the file was from the last freeze to the last mark …
     _cut_since_mark: int = _NEVER  # … and since
@@ -262,8 +262,8 @@ class DirtyFile:
         self._cut_until_mark = min(self._cut_until_mark, self._cut_since_mark)
         self._cut_since_mark = _NEVER
 
-    def _snapshot(self) -> Frozen:
-        return Frozen(
+    def _snapshot(self) -> FrozenContent:
+        return FrozenContent(
             self.ino,
             self.store_id,
             self.base,
@@ -280,7 +280,7 @@ class DirtyFile:
         if self._mark is not None:
             self._mark = self._mark._replace(mtime_ns=self.mtime_ns, time_ns=self.time_ns)
 
-    def freeze(self, *, growing: bool, provisional: bool) -> Frozen | None:
+    def freeze(self, *, growing: bool, provisional: bool) -> FrozenContent | None:
         """The content that a flush sends now; None when there is none (yet). One at a time: `settle` or `thaw` ends
         it."""
         assert self.frozen is None, "one flush of a file at a time"

@@ -1,4 +1,4 @@
-"""Flushes contents of changed files; a task for each brings it to a node (`Contents._store`).
+"""Flushes contents of changed files; a task for each brings it to a node (`FileFlusher._store`).
 
     asked for (a place in the queue) -> frozen -> uploaded, or inline -> flush or fill record -> sent -> settled
 
@@ -31,7 +31,7 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
-from collective.mount.writeback.send_queue import Queued, StoreQueue
+from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
@@ -60,7 +60,7 @@ class _Stall:
     late_upto: int = 0  # the next scan marks the uploads up to this ticket as late
 
 
-class Contents:
+class FileFlusher:
     """All flushes of a mount."""
 
     def __init__(
@@ -81,7 +81,7 @@ class Contents:
         self._observer = observer
         self._queue_of = queue_of
         self._under_way: dict[int, Flush] = {}  # by ino
-        self._journalled: dict[Queued, Flush] = {}  # those that wait for their answer
+        self._journalled: dict[QueuedChange, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None
         self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
@@ -157,7 +157,7 @@ class Contents:
 
     def _queue_up(self, file: DirtyFile, place: int | None, *, growing: bool, last: bool) -> Flush:
         place = self._journal.last_seq if place is None else place
-        flush = Flush(file, self._queue_of(file.store_id), Queued([], None), place, growing, last)
+        flush = Flush(file, self._queue_of(file.store_id), QueuedChange([], None), place, growing, last)
         flush.queue_up()
         if file.ino in self.waiting:
             flush.let_pass()
@@ -305,7 +305,7 @@ class Contents:
         """The content is journalled, and its item has the operation."""
         self._under_way[flush.file.ino] = self._journalled[flush.item] = flush
 
-    def answered(self, queue: StoreQueue, batch: list[Queued]) -> Settled:
+    def answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> Settled:
         """End the flushes of a batch, and leave what no home takes."""
         seqs: list[int] = []
         arrived: list[Flush] = []
@@ -402,7 +402,7 @@ class Contents:
         self.expect_answer(flush)
         flush.queue.make_ready(flush.item)
 
-    def upload_again(self, queue: StoreQueue, lost: list[Queued]) -> None:
+    def upload_again(self, queue: StoreQueue, lost: list[QueuedChange]) -> None:
         """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
         flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
         for flush in flushes:

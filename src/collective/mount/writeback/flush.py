@@ -9,9 +9,9 @@ from blake3 import blake3
 
 from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.namespace import NUMBER_MASK
-from collective.mount.writeback.dirty_files import DirtyFile, Frozen
+from collective.mount.writeback.dirty_files import DirtyFile, FrozenContent
 from collective.mount.writeback.ordering import Keys
-from collective.mount.writeback.send_queue import Queued, StoreQueue
+from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
 from collective.wire import feed_pb2
 
 
@@ -26,11 +26,11 @@ class Flush:
 
     file: DirtyFile
     queue: StoreQueue
-    item: Queued
+    item: QueuedChange
     place: int
     growing: bool
     last: bool
-    frozen: Frozen | None = None
+    frozen: FrozenContent | None = None
     is_stored: bool = False  # the library has the content as a provisional one, which only becomes final
     following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
@@ -87,7 +87,7 @@ class Flush:
         """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest
         change. Its earlier place passes through, with nothing to send."""
         self.queue.make_ready(self.item)
-        self.item, self.place = Queued([], None), place
+        self.item, self.place = QueuedChange([], None), place
         self.queue_up()
 
     def queue_up(self) -> None:

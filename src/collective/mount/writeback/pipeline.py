@@ -32,14 +32,14 @@ from collective.mount.journal.journal import THREAD_BYTES, Journal
 from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
-from collective.mount.writeback.file_flushes import Contents, Settled
+from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import take_up
-from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, Queued, StoreQueue
+from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
-from collective.mount.writeback.unsent import Unsent
-from collective.mount.writeback.uploads import Pace, Uploads
+from collective.mount.writeback.unsent import UnsentChange
+from collective.mount.writeback.uploads import UploadPacer, Uploads
 from collective.wire import control_pb2, feed_pb2
 
 SYNC_SECONDS = 5.0
@@ -77,10 +77,12 @@ class WriteBack:
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
 
     def __post_init__(self) -> None:
-        self._pace = Pace(self._needs_room)
+        self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
         uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
-        self._contents = Contents(self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue)
+        self._contents = FileFlusher(
+            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue
+        )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
         self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # when and how to drop them
@@ -103,17 +105,17 @@ class WriteBack:
         failing = [queue.failure for queue in queues if queue.failure is not None]
         return next((error.message for error in (*left, *self._contents.waiting.values(), *failing)), "")
 
-    def unsent(self) -> Iterator[Unsent]:
+    def unsent(self) -> Iterator[UnsentChange]:
         """What the library does not show yet, contents first."""
         for file in self.dirty:
             if file.dirty and not self._is_removed(file):
                 failure = self._contents.waiting.get(file.ino)
-                yield Unsent(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
+                yield UnsentChange(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
         for store_id, queue in self._queues.items():
             for operation, failure in queue.unsent():
                 number = operation.set_content.inode
                 if not number or self.dirty.find(store_id, number) is None:  # else it was reported above
-                    yield Unsent(store_id, number, operation, 0, failure)
+                    yield UnsentChange(store_id, number, operation, 0, failure)
 
     async def __aenter__(self) -> WriteBack:
         self._group = asyncio.TaskGroup()
@@ -624,7 +626,7 @@ class WriteBack:
                 self._tasks.append(self._group.create_task(queue.run()))
         return queue
 
-    def _answered(self, queue: StoreQueue, batch: list[Queued]) -> None:
+    def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
         self._settled(self._contents.answered(queue, batch))
         with suppress(CollectiveError):  # the disk: the next sync tries again

@@ -21,10 +21,10 @@ from collective.mount.journal.records import (
     WriteRecord,
 )
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
-from collective.mount.writeback.file_flushes import Contents
+from collective.mount.writeback.file_flushes import FileFlusher
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.ordering import keys_of
-from collective.mount.writeback.send_queue import Queued, StoreQueue
+from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
 from collective.mount.writeback.uploads import read_journal
 from collective.wire import feed_pb2, submit_pb2
 
@@ -32,7 +32,7 @@ Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in ord
 
 
 def take_up(
-    journal: Journal, dirty: DirtyTable, contents: Contents, queue_of: Callable[[bytes], StoreQueue]
+    journal: Journal, dirty: DirtyTable, contents: FileFlusher, queue_of: Callable[[bytes], StoreQueue]
 ) -> Sequence[OperationRecord]:
     """Queue everything live and fill the dirty table; the operations, in order. Raises: Full, Unreachable."""
     operations = [record for record in journal.recovered if isinstance(record, OperationRecord)]
@@ -53,7 +53,7 @@ def take_up(
     places: dict[int, int] = {}
     for flush in flushes:
         queue, file = queue_of(flush.store_id), files.get(flush.ino)
-        item = Queued([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.change)
+        item = QueuedChange([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.change)
         item.submissions = 1
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place

@@ -64,7 +64,7 @@ FOR_GOOD = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and m
 
 
 @dataclass(eq=False, slots=True)
-class Queued:
+class QueuedChange:
     """One operation. `seqs` are the journal's records that are settled with it; without `change` (dropped meanwhile, or
     nothing was left to send) it passes through unsent. Of a file's create, `mtime_ns` is the time that later changes
     gave the file."""
@@ -89,15 +89,17 @@ class StoreQueue:
     _committer: Committer
     _observer: Observer
     _sync_journal: Callable[[], Awaitable[None]]  # raises Full, Unreachable
-    _answered: Callable[[StoreQueue, list[Queued]], None]  # gets each batch once all of it is answered
+    _answered: Callable[[StoreQueue, list[QueuedChange]], None]  # gets each batch once all of it is answered
     _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
-    _upload_again: Callable[[StoreQueue, list[Queued]], None] = lambda queue, lost: None  # puts back what it can upload
+    _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: (
+        None
+    )  # puts back what it can upload
     _awaited_by_ties: Callable[[StoreQueue], list[int]] = lambda queue: []  # tickets of contents not yet uploaded
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
-        self._items: dict[int, Queued] = {}  # by ticket
-        self.creates: dict[int, Queued] = {}  # of files that the library does not have, by inode number
+        self._items: dict[int, QueuedChange] = {}  # by ticket
+        self.creates: dict[int, QueuedChange] = {}  # of files that the library does not have, by inode number
         self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
         self.failure: CollectiveError | None = None  # of the last attempt to send
         self._is_sending = False
@@ -131,7 +133,7 @@ class StoreQueue:
 
     # ------------------------------------------------------------ in
 
-    def add(self, item: Queued, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
+    def add(self, item: QueuedChange, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
         """After everything added before. `ready`: it may be sent as it is. `holds`: see above."""
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         item.added_at = asyncio.get_running_loop().time()
@@ -140,15 +142,15 @@ class StoreQueue:
 
     def add_operation(
         self, seq: int, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
-    ) -> Queued:
+    ) -> QueuedChange:
         """As `add`, of the journal's record `seq`."""
-        item = Queued([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
+        item = QueuedChange([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
         self.add(item, keys_of(operation, of_directory=of_directory))
         if operation.HasField("unlink") or operation.rename.replaced_inode:
             self._last_removal = item.ticket
         return item
 
-    def let_pass(self, item: Queued) -> None:
+    def let_pass(self, item: QueuedChange) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
         self.schedule.let_pass(item.ticket)
         self._notify_sender(scan_credit=EVENT_CREDIT)
@@ -160,7 +162,7 @@ class StoreQueue:
             self.schedule.let_pass(ticket)
         self._notify_sender(scan_credit=TICK_CREDIT)
 
-    def make_ready(self, item: Queued) -> None:
+    def make_ready(self, item: QueuedChange) -> None:
         """`item.change` is what it shall be."""
         ends_hold = item.ticket == self.schedule.first_holding  # what it held must not overtake a tied change
         self.schedule.make_ready(item.ticket)
@@ -168,42 +170,42 @@ class StoreQueue:
             self._hurry.set()
         self._notify_sender(scan_credit=len(self) if ends_hold else EVENT_CREDIT)
 
-    def tie(self, item: Queued, rename_ticket: int) -> None:
+    def tie(self, item: QueuedChange, rename_ticket: int) -> None:
         """It waits until the rename can go with it."""
         self.schedule.tie(item.ticket, rename_ticket)
         self._notify_sender(scan_credit=EVENT_CREDIT)
 
     def join_saves(self) -> None:
         """Tie each file's first rename to the one that replaces the file. Not while a call is under way."""
-        first: dict[int, Queued] = {}  # by inode number
+        first: dict[int, QueuedChange] = {}  # by inode number
         for item in self._items.values():
             if item.change is not None and (rename := item.change.operation.rename).inode:
                 if rename.replaced_inode in first and not rename.flags:
                     self.tie(first[rename.replaced_inode], item.ticket)
                 first.setdefault(rename.inode, item)
 
-    def put_back(self, item: Queued) -> None:
+    def put_back(self, item: QueuedChange) -> None:
         """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
         self.schedule.put_back(item.ticket)
         self._notify_sender()
 
-    def hold_again(self, items: list[Queued]) -> None:
+    def hold_again(self, items: list[QueuedChange]) -> None:
         """Contents that were put back hold what was added after them. Only from `upload_again`."""
         self.schedule.hold_again([item.ticket for item in items])
         self._notify_sender()
 
-    def is_named_between(self, number: int, first: Queued, last: Queued) -> bool:
+    def is_named_between(self, number: int, first: QueuedChange, last: QueuedChange) -> bool:
         """Whether a rename or link of the inode is queued between the two."""
         items = map(self._items.get, range(first.ticket, last.ticket))
         operations = (item.change.operation for item in items if item is not None and item.change is not None)
         return any(number in (one.rename.inode, one.rename.replaced_inode, one.link.inode) for one in operations)
 
-    def create_of(self, number: int) -> Queued | None:
+    def create_of(self, number: int) -> QueuedChange | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
         item = self.creates.get(number)
         return item if item is not None and item.takes_content and self.schedule.last_holding < item.ticket else None
 
-    def holds_only_attributes(self, item: Queued) -> bool:
+    def holds_only_attributes(self, item: QueuedChange) -> bool:
         """Whether it holds all that was added after it, and none of that changes a name or a content."""
         later = (self._items[ticket].change for ticket in range(item.ticket + 1, self.schedule.last + 1))
         changes = (change and change.operation.WhichOneof("change") for change in later)
@@ -319,8 +321,8 @@ class StoreQueue:
     def _may_wait(self) -> bool:
         return not (self._hurry.is_set() or self._needs_room() or self._last_removal in self._items)
 
-    def _take(self) -> list[Queued]:
-        batch: list[Queued] = []
+    def _take(self) -> list[QueuedChange]:
+        batch: list[QueuedChange] = []
         size = 0
         while len(batch) < BATCH_OPERATIONS and size < BATCH_BYTES and (taken := self.schedule.take(1)):
             item = self._items[taken[0]]
@@ -330,11 +332,11 @@ class StoreQueue:
                 item.takes_content = False
         return batch
 
-    async def _send(self, batch: list[Queued]) -> None:
+    async def _send(self, batch: list[QueuedChange]) -> None:
         """Until each operation of the batch is answered, or put back."""
-        outcomes: dict[Queued, submit_pb2.OperationOutcome] = {}
+        outcomes: dict[QueuedChange, submit_pb2.OperationOutcome] = {}
 
-        async def submit(part: Sequence[Queued]) -> CollectiveError | None:
+        async def submit(part: Sequence[QueuedChange]) -> CollectiveError | None:
             while items := [item for item in part if self.schedule.is_taken(item.ticket)]:
                 answer = await self._submit(items)
                 if not isinstance(answer, CollectiveError):
@@ -367,7 +369,7 @@ class StoreQueue:
         self._answered(self, batch)
         self.wake()
 
-    async def _submit(self, items: Sequence[Queued]) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
+    async def _submit(self, items: Sequence[QueuedChange]) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
         """An outcome each, or why they are not taken like this; whatever else fails is tried again."""
         operations = [item.change for item in items if item.change is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
@@ -388,14 +390,14 @@ class StoreQueue:
                 self.failure = None
                 return outcomes
 
-    def leave(self, item: Queued, error: CollectiveError) -> None:
+    def leave(self, item: QueuedChange, error: CollectiveError) -> None:
         """No home takes it."""
         assert item.change is not None
         change = item.change.operation.WhichOneof("change")
         self._observer.error("replay.left", change=change, reason=error.message)
         self.left.append((item.change.operation, error))
 
-    def _note_outcome(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
+    def _note_outcome(self, item: QueuedChange, outcome: submit_pb2.OperationOutcome) -> None:
         assert item.change is not None
         self.creates.pop(item.change.operation.create.inode, None)
         if outcome.outcome in SURPRISES:
@@ -409,7 +411,7 @@ class StoreQueue:
         self._woken.clear()
 
 
-def _lost_contents(items: list[Queued], error: Conflict) -> list[Queued]:
+def _lost_contents(items: list[QueuedChange], error: Conflict) -> list[QueuedChange]:
     """The contents that a refusal names. Coordinators of earlier releases name none: the batch is halved then."""
     named = error.operation_ids if isinstance(error, MissingChunks) else ()
     return [

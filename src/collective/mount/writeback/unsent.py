@@ -8,17 +8,17 @@ from typing import NamedTuple
 
 from collective.catalog import DataStore, Reader, located
 from collective.catalog.commit.outbox import change_word, changed_path
-from collective.catalog.commit.preconditions import View
+from collective.catalog.commit.preconditions import CommitView
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import CollectiveError, NotFound
-from collective.mount.writeback.described import Described
+from collective.mount.writeback.described import ChangeDescription
 from collective.wire import feed_pb2
 
 MAX_DEPTH = 4096  # no path is deeper; a ring of folders ends here
 
 
-class Unsent(NamedTuple):
+class UnsentChange(NamedTuple):
     """A change of names or attributes, or a file's content (`operation` None). `failure`: what keeps it from the
     library; None when it is on its way."""
 
@@ -34,12 +34,12 @@ PlaceOf = Callable[[int], tuple[int, bytes] | None]
 
 
 def describe(
-    unsent: Iterable[Unsent],
+    unsent: Iterable[UnsentChange],
     library: Reader,
     store_of: Callable[[bytes], DataStore],
     place_of: PlaceOf,
     numbers: Mapping[tuple[bytes, int], int],
-) -> list[Described]:
+) -> list[ChangeDescription]:
     """In the same order. `numbers`: of the contents that may be discarded, by (store id, inode number)."""
     paths = _Paths(library, place_of)
     listed = []
@@ -54,7 +54,7 @@ def describe(
         if number := numbers.get((one.store_id, one.number), 0):
             hint = f"{hint or 'the change is retried'}; to give it up: collective pending --discard {number}"
         shown = path.decode(errors="backslashreplace")
-        listed.append(Described(change, shown, owner, one.size_bytes, reason, hint, number))
+        listed.append(ChangeDescription(change, shown, owner, one.size_bytes, reason, hint, number))
     return listed
 
 
@@ -75,7 +75,7 @@ class _Paths:
         while ino & NUMBER_MASK != ROOT_NUMBER and len(names) < MAX_DEPTH:
             place = self._place_of(ino)
             if place is None:
-                names.append(View(self._library, store).path(ino & NUMBER_MASK) or b"...")  # where it was removed
+                names.append(CommitView(self._library, store).path(ino & NUMBER_MASK) or b"...")  # where it was removed
                 break
             ino, name = place
             names.append(name)

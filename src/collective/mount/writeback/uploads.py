@@ -23,7 +23,7 @@ from collective.core.sizes import KIB, MIB
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
-from collective.mount.writeback.dirty_files import DirtyFile, Frozen
+from collective.mount.writeback.dirty_files import DirtyFile, FrozenContent
 from collective.mount.writeback.extents import BASE, ZEROS, Piece
 from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
@@ -42,7 +42,7 @@ ReadParts = Callable[[Parts], Awaitable[None]]
 """As `Journal.read_many`."""
 
 
-class Pace:
+class UploadPacer:
     """One mount's. `hurried` says that the journal needs its room; `now` is the clock that `sleep` goes by."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Pace:
             await self._sleep(left)
 
 
-def read_journal(journal: Journal, file: DirtyFile | Frozen) -> bytes:
+def read_journal(journal: Journal, file: DirtyFile | FrozenContent) -> bytes:
     """All bytes of a small file without a base. Raises: NotFound, Corrupt, Unreachable."""
     parts = []
     for piece in file.plan(0, file.size_bytes):
@@ -97,7 +97,9 @@ class FrozenBytes:
     """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
     times at once."""
 
-    def __init__(self, frozen: Frozen, read_parts: ReadParts, open_source: OpenSource, pace: Pace) -> None:
+    def __init__(
+        self, frozen: FrozenContent, read_parts: ReadParts, open_source: OpenSource, pace: UploadPacer
+    ) -> None:
         self._frozen = frozen
         self._pace = pace
         self._read_parts = read_parts
@@ -159,7 +161,7 @@ class Uploads:
     """Those of one mount. Close it when the last is over."""
 
     def __init__(
-        self, journal: Journal, committer: Committer, open_source: OpenSource, pace: Pace, author: Author
+        self, journal: Journal, committer: Committer, open_source: OpenSource, pace: UploadPacer, author: Author
     ) -> None:
         self._journal = journal
         self._committer = committer
@@ -170,7 +172,7 @@ class Uploads:
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self.close = self._small_reads.close
 
-    async def operation_for(self, frozen: Frozen, *, is_stored: bool) -> submit_pb2.StagedOperation:
+    async def operation_for(self, frozen: FrozenContent, *, is_stored: bool) -> submit_pb2.StagedOperation:
         """Return when a node has the content; `is_stored`: it is the same as its base. Raises: CollectiveError."""
         if is_stored:
             return self._change(frozen, frozen.base.to_content())
@@ -193,7 +195,7 @@ class Uploads:
     async def _read_together(self, contents: list[Parts]) -> None:
         await self._journal.read_many([part for parts in contents for part in parts])
 
-    def _change(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
+    def _change(self, frozen: FrozenContent, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
         operation = self._author.operation(frozen.time_ns)
         change = operation.set_content
         change.inode = frozen.ino & NUMBER_MASK

@@ -54,7 +54,7 @@ GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 
 
 @dataclass(frozen=True)
-class Side:
+class ConnectionContext:
     """What a connection is given by the `Dialer` or `DataServer` that makes it.
 
     `memory`: for answers. `admit` lets in a peer whose certificate is trusted, and says what its requests may take
@@ -78,7 +78,7 @@ class DataConnection(asyncio.BufferedProtocol):
                               --requests--> IncomingCalls ---replies--->
     """
 
-    def __init__(self, side: Side, *, notices_silence: bool = False, is_proxied: bool = False) -> None:
+    def __init__(self, side: ConnectionContext, *, notices_silence: bool = False, is_proxied: bool = False) -> None:
         """`notices_silence`: see `net/data/silence`. `is_proxied`: TCP ends at a proxy on this machine."""
         self._is_proxied = is_proxied
         self._side = side

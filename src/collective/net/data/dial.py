@@ -15,12 +15,12 @@ from collective.core.clock import Clock
 from collective.core.errors import Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.identity import Credentials, TrustStore
-from collective.net.data.connection import DataConnection, Side
+from collective.net.data.connection import ConnectionContext, DataConnection
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.net.tls import client_context, handshake_error, keep_socket_alive
 
 CONNECT_SECONDS = 5.0
@@ -38,7 +38,7 @@ class Dialer:
 
     credentials: Credentials
     trust: TrustStore
-    paths: Paths
+    paths: PathTable
     clock: Clock
     timeout_seconds: float = CONNECT_SECONDS
 
@@ -80,7 +80,7 @@ class Dialer:
         ways.answered(place, connection.round_trip_seconds)
         return connection
 
-    def _side(self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler]) -> Side:
+    def _side(self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler]) -> ConnectionContext:
         """For one connection."""
         memory = BufferPool(SPARE_BYTES)
 
@@ -95,7 +95,7 @@ class Dialer:
             elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
                 self.paths.lost(address.domain)
 
-        return Side(self.trust, self.clock, LIMITS, SILENT, handlers, memory, admit, ended)
+        return ConnectionContext(self.trust, self.clock, LIMITS, SILENT, handlers, memory, admit, ended)
 
 
 @lru_cache(CONTEXTS_KEPT)

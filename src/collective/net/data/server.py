@@ -20,7 +20,7 @@ from collective.core.rare_events import RareEvents
 from collective.identity import Credentials, TrustStore
 from collective.net.acceptor import Acceptor
 from collective.net.data.arrivals import Arrivals
-from collective.net.data.connection import DataConnection, Side
+from collective.net.data.connection import ConnectionContext, DataConnection
 from collective.net.data.guests import GuestService
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES, ConnectionLimits
 from collective.net.data.responses import DataCaller, DataHandler
@@ -57,7 +57,7 @@ class DataServer:
         self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" when it was refused
         self._requests = RequestMemory()
         events, memory = RareEvents(observer, clock), BufferPool(SPARE_BYTES)
-        self._side = Side(trust, clock, limits, events, handlers, memory, self._admit, self._open.pop)
+        self._side = ConnectionContext(trust, clock, limits, events, handlers, memory, self._admit, self._open.pop)
 
     async def start(self, host: str, port: int) -> int:
         """Listen, at a further port if called again; the port bound. Raises: Misconfigured (in use, not ours)."""

@@ -40,7 +40,7 @@ def kind_of_address(host: str) -> str:
 
 
 @dataclass
-class Paths:
+class PathTable:
     """`known`: the kind and the preference of a member's hosts, by host; `blocked`: kinds that are out of use to it.
     `is_current`: whether a member answers every call on data connections, at each of its ports. Each of `on_lost` is
     called with a member's domain when a path to it that was in use has failed, or its connection broke."""
@@ -105,7 +105,7 @@ class Paths:
 class PeerPaths:
     """One component. Callers dial in the `order` given, and report the result."""
 
-    _table: Paths
+    _table: PathTable
     peer: FederatedAddress
     choice: PathChoice
 

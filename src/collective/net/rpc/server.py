@@ -29,7 +29,7 @@ from collective.core.unix_sockets import socket_address
 from collective.core.versions import CONTROL
 from collective.identity import TrustStore
 from collective.net.decoding import decoded
-from collective.net.methods import RPC, Caller, Handler, Who, check_caller
+from collective.net.methods import RPC, Caller, CallerKind, Handler, check_caller
 from collective.net.rpc.calls import ERROR_KEY, MESSAGE_LIMIT_BYTES, OPTIONS, VERSIONS_KEY
 from collective.net.rpc.gate import Gate
 from collective.net.rpc.quiet_threads import SERVER_SLACK_SECONDS, quiet_threads, settle_clock
@@ -169,12 +169,14 @@ class RpcServer:
     def _count(self, name: str, code: str) -> None:
         self.answered[name.rpartition("/")[2], code.lower()] += 1
 
-    def _caller(self, name: str, callers: Who, context: grpc.aio.ServicerContext[Any, Any], *, local: bool) -> Caller:
+    def _caller(
+        self, name: str, callers: CallerKind, context: grpc.aio.ServicerContext[Any, Any], *, local: bool
+    ) -> Caller:
         """Judge who calls. Raises: Refused with the reason."""
         said = {key: value for key, value in context.invocation_metadata() or () if key == VERSIONS_KEY}
         CONTROL.check_written(str(said.get(VERSIONS_KEY, FIRST_VERSIONS)))
         if local:
-            if not callers & Who.SOCKET:
+            if not callers & CallerKind.SOCKET:
                 raise Refused(f"{name} is not answered on the local socket")
             return Caller(None)
         found = self._gate.caller(context.peer())

@@ -25,7 +25,7 @@ from collective.identity.certificates import parse_certificate
 from collective.net.methods import Caller, Handler
 from collective.transfer.content.tickets_ahead import VERSIONS_REPORTED
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import Beginning, RelayService
+from collective.transfer.nodes.relay import ChunkPrefix, RelayService
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
 from collective.transfer.time_slices import by_count
@@ -40,7 +40,7 @@ INLINE_CONTENT_BYTES = 128 * KIB  # two segments: 20 ms at 50 Mbit/s, where a da
 INLINE_SECONDS = 0.5  # for the own node; the caller can ask it itself
 BEGINNINGS_BYTES = 2 * MIB  # in one answer: the first bytes of 16 to 32 files
 BEGINNINGS_SECONDS = 2.0  # the files are not opened yet, so no program waits
-_Located = tuple[control_pb2.OpenVersionReply, Beginning]
+_Located = tuple[control_pb2.OpenVersionReply, ChunkPrefix]
 
 
 def for_member(answer: Callable[[str, Any], object]) -> Handler:
@@ -156,7 +156,7 @@ class FederationService:
                 if are_several:
                     reply.holding_node = str(node.address)
                 segments = segment_count(INLINE_CONTENT_BYTES) if _is_small(reply.layout) else 1
-                located.append((reply, Beginning(node, chunk, segments)))
+                located.append((reply, ChunkPrefix(node, chunk, segments)))
         return located
 
     async def _beginnings(

@@ -21,7 +21,7 @@ PAUSE_SECONDS = 60.0  # after it the round trip is measured anew: another path o
 KEPT = 0.95  # of the limit, with each answer that speaks for less: a connection is slow at first
 
 
-class Question(NamedTuple):
+class RequestSample(NamedTuple):
     """When it was asked, what had arrived by then, and how long before it the last answered one was asked."""
 
     asked_at: float
@@ -38,14 +38,14 @@ class LineRate:
         self._quickest_seconds = inf
         self._answered_asked_at = -inf
         self._overtaken_before = -inf
-        self._newest: Question | None = None  # until it is answered
+        self._newest: RequestSample | None = None  # until it is answered
 
-    def asked(self, now: float) -> Question:
+    def asked(self, now: float) -> RequestSample:
         if now - self._answered_asked_at > PAUSE_SECONDS:
             self._quickest_seconds = inf
         if self._newest is None:  # the line was idle
             self._answered_asked_at = now
-        self._newest = Question(now, self._arrived_bytes, now - self._answered_asked_at)
+        self._newest = RequestSample(now, self._arrived_bytes, now - self._answered_asked_at)
         return self._newest
 
     def is_queued(self, seconds: float) -> bool:
@@ -56,7 +56,7 @@ class LineRate:
         """Whether a later question was answered so much sooner that the line cannot be the reason."""
         return asked_at < self._overtaken_before
 
-    def answered(self, question: Question, size_bytes: int, now: float) -> None:
+    def answered(self, question: RequestSample, size_bytes: int, now: float) -> None:
         """After a lost packet many answers come at once, so bytes count as no faster than they were asked for."""
         seconds = now - question.asked_at
         self._arrived_bytes += size_bytes

@@ -68,7 +68,7 @@ class ChunkSink(Protocol):
 
 
 @dataclass(frozen=True)
-class Uploaded:
+class UploadResult:
     """What the commit needs, how many plain bytes had to be sent, and how many are zeros that are stored nowhere."""
 
     layout: feed_pb2.Layout
@@ -82,12 +82,12 @@ class Uploaded:
 class EncryptedFile:
     """A file that was read, and its encrypted chunk by id, which is still to be sent; none for a hole."""
 
-    uploaded: Uploaded
+    uploaded: UploadResult
     chunk: Mapping[bytes, memoryview]
 
 
 @dataclass(frozen=True)
-class Previous:
+class BaseVersion:
     """The version that an edit begins from: its shape, and (chunks, keys) of a page by number. Raises: CollectiveError
     (`page`)."""
 
@@ -95,13 +95,13 @@ class Previous:
     page: Callable[[int], Awaitable[Page]]
 
 
-async def upload(source: Path, plan: UploadPlan, dial: Dial) -> Uploaded:
+async def upload(source: Path, plan: UploadPlan, dial: Dial) -> UploadResult:
     """Send a file. Raises: Conflict (it changed meanwhile), Full, Unreachable."""
     async with contextlib.aclosing(NodeClient(plan, dial)) as client:
         return await upload_file(source, plan, client, lambda done: None)
 
 
-async def upload_whole(nodes: NodeClient, send: Callable[[ChunkSink], Awaitable[Uploaded]]) -> Uploaded:
+async def upload_whole(nodes: NodeClient, send: Callable[[ChunkSink], Awaitable[UploadResult]]) -> UploadResult:
     """Send one content, to one node if that has room. If the node fails meanwhile, the part that it took is sent to
     another: it may never come back, and the source is often removed next. Raises: as `send`."""
     client = nodes.for_content()
@@ -114,13 +114,13 @@ async def upload_whole(nodes: NodeClient, send: Callable[[ChunkSink], Awaitable[
 async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: ChunkSink) -> int:
     """How many encrypted bytes of files no node has: they are read and encrypted, nothing is sent. Raises: as
     `upload`."""
-    counted = _Counted(client)
+    counted = _DryRun(client)
     for source, plan in sources:
         await upload_file(source, plan, counted, lambda done: None)
     return sum(counted.missing.values())
 
 
-class _Counted:
+class _DryRun:
     """In the place of the nodes: notes what would be sent."""
 
     def __init__(self, client: ChunkSink) -> None:
@@ -134,7 +134,7 @@ class _Counted:
         return not there
 
 
-async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> Uploaded:
+async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> UploadResult:
     """As `upload`, with a client that may serve other files at the same time. `advance` gets the plain bytes done."""
     with _opened(source) as file:
         uploaded = await upload_content(file, plan, client, advance=advance)
@@ -218,9 +218,9 @@ async def upload_content(
     client: ChunkSink,
     *,
     changed: Sequence[tuple[int, int]] | None = None,
-    previous: Previous | None = None,
+    previous: BaseVersion | None = None,
     advance: Advance = lambda done: None,
-) -> Uploaded:
+) -> UploadResult:
     """Send a content under a fresh version id; returns when all of its chunks are durable.
 
     `changed`: byte ranges [start, end), sorted, outside of which the bytes are those of `previous`, or zeros where
@@ -248,7 +248,7 @@ class _Upload:
         self._encrypting = asyncio.Lock()  # … and two cores are kept for the wire
         self._done_bytes = self._sent_bytes = 0
 
-    async def take_over(self, changed: Sequence[tuple[int, int]], previous: Previous | None) -> None:
+    async def take_over(self, changed: Sequence[tuple[int, int]], previous: BaseVersion | None) -> None:
         """Chunks that nothing changed: holes, and those of `previous`; the others wait to be read."""
         step, end = self._shape.chunk_size_bytes, self._shape.size_bytes
         touched = {index for start, stop in changed for index in range(start // step, -(-min(stop, end) // step))}
@@ -277,7 +277,7 @@ class _Upload:
         there = await self._client.present(list(taken.values()))
         self._waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)
 
-    async def run(self) -> Uploaded:
+    async def run(self) -> UploadResult:
         """Read, encrypt and send what waits. Raises: the first failure."""
         count = min(CHUNKS_AT_ONCE, len(self._waiting))
         if count == 1:
@@ -320,7 +320,7 @@ def _uploaded(
     chunks: Sequence[ChunkReference],
     keys: Sequence[bytes | None],
     sent_bytes: int,
-) -> Uploaded:
+) -> UploadResult:
     starts = range(0, len(chunks), CHUNKS_PER_PAGE)
     pages = [encode_page(chunks[at : at + CHUNKS_PER_PAGE]) for at in starts]
     key_pages = [encrypt_key_page(plan.store_key, keys[at : at + CHUNKS_PER_PAGE]) for at in starts]
@@ -334,7 +334,7 @@ def _uploaded(
     )
     layout.layout_hash = compute_layout_hash(layout)
     holes = sum(chunk.size_bytes for chunk in chunks if chunk.id is None) if len(chunks) > 1 else 0
-    return Uploaded(layout, pages, key_pages, sent_bytes, holes)
+    return UploadResult(layout, pages, key_pages, sent_bytes, holes)
 
 
 def _encrypt(

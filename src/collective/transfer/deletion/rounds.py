@@ -23,7 +23,7 @@ from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
 from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
-from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
@@ -200,7 +200,7 @@ class Deletion:
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
             chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
-            found, unconfirmed = Unneeded(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
+            found, unconfirmed = Garbage(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
             adopted = needed_by_adopters(self.catalog.writer, self.in_step())
             steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed, adopted)
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work

@@ -28,13 +28,13 @@ from collective.gossip import (
     REACHABLE,
     Deliver,
     Effect,
+    EndpointsLearned,
     Engine,
     GossipSettings,
     Head,
-    Learned,
+    LocalMember,
     Persist,
     Pull,
-    Self,
     Send,
     State,
     StateChanged,
@@ -42,15 +42,15 @@ from collective.gossip import (
 from collective.transfer.feeds.gossip_transport import GossipDial, log_message
 from collective.transfer.feeds.gossip_view import (
     RIGHTS_SECONDS,
+    FeedAdvance,
+    GossipView,
     MemberKeys,
-    Moved,
     PeerState,
-    View,
     read_heads,
     read_moved,
     read_view,
 )
-from collective.transfer.feeds.sync import EntryTaker, Pulled
+from collective.transfer.feeds.sync import EntryTaker, PullResult
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.discovery import Discovery
 from collective.wire import control_pb2
@@ -72,7 +72,7 @@ class GossipParts:
     catalog: Catalog
     coordinators: PeerCalls
     finder: Discovery
-    own: Self
+    own: LocalMember
     sign: Callable[[bytes], bytes]
     keys: MemberKeys
     settings: GossipSettings
@@ -232,7 +232,7 @@ class GossipDriver:
             if view is not None:
                 self._carry_out(self._engine.rights_changed(now))
 
-    def _look(self) -> tuple[View | None, list[Moved]]:
+    def _look(self) -> tuple[GossipView | None, list[FeedAdvance]]:
         """What changed, read on the writer's thread; also rights and keys when they may have changed."""
         moved = read_moved(self._catalog.writer, self._seen)
         view, reader = None, self._catalog.reader
@@ -240,7 +240,7 @@ class GossipDriver:
             view = read_view(reader, self._clock.wall())
         return view, moved
 
-    def _take_view(self, view: View) -> None:
+    def _take_view(self, view: GossipView) -> None:
         responses = self._catalog.writer.member_responses
         for domain, peer in self._engine.membership.peers.items():
             if peer.compared:  # entries are dropped when all members are past them
@@ -306,7 +306,7 @@ class GossipDriver:
                         self._carry_out(self._engine.refused(peer, feed, self._clock.monotonic()))
                 case Pull(peer, feeds):
                     self._spawn(partial(self._pull, peer, feeds), f"pull from {peer}")
-                case Learned(domain, endpoints):
+                case EndpointsLearned(domain, endpoints):
                     self._parts.coordinators.peer_directory.learn(domain, endpoints)
                 case StateChanged(domain, old, new):
                     self._dial.heard(domain, answers=new in REACHABLE)
@@ -381,7 +381,7 @@ class GossipDriver:
             self._carry_out(self._engine.refused(batch.peer, batch.feed, self._clock.monotonic()))
 
     async def _pull(self, peer: str, feeds: Sequence[bytes]) -> None:
-        pulled = Pulled(progress=False, complete=False)
+        pulled = PullResult(progress=False, complete=False)
         try:
             async with self._pulls:
                 pulled = await self._parts.taker.pull(peer, feeds)

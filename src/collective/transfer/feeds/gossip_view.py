@@ -27,7 +27,7 @@ NEWS_ENTRIES = 256
 
 
 @dataclass(frozen=True)
-class View:
+class GossipView:
     """Members that are not removed with their signing certificates, who may follow what, own DataStores' paths."""
 
     member_list: frozenset[str] = frozenset()
@@ -43,7 +43,7 @@ class View:
 
 
 @dataclass(frozen=True)
-class Moved:
+class FeedAdvance:
     """A feed that got further: its head and, when they are few and small, the entries that led there."""
 
     feed: bytes
@@ -73,11 +73,11 @@ class PeerState:
         return self.ahead == 0
 
 
-def read_view(reader: Reader, now: float) -> View:
+def read_view(reader: Reader, now: float) -> GossipView:
     """`now` in seconds since 1970."""
     counter, members = reader.settings_counter(), reader.members()
     member_list = frozenset(member.domain for member in members if not member.removed)
-    return View(
+    return GossipView(
         member_list=member_list,
         removed=frozenset(member.domain for member in members if member.removed),
         authorities={member.domain: member.ca_certificate.public_bytes(Encoding.DER) for member in members},
@@ -94,7 +94,7 @@ def read_heads(reader: Reader) -> dict[bytes, Head]:
     return {feed: Head(*head) for feed, *head in rows}
 
 
-def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[Moved]:
+def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[FeedAdvance]:
     """What has another head than in `seen`, in the order in which feeds depend on each other. Own heads are synced
     first: until then their entries are not served, and followers would pull in vain."""
     writer.keep_heads()
@@ -108,7 +108,7 @@ def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[Moved]:
         if same_epoch and 0 < head.seq - after <= NEWS_ENTRIES:
             raws = writer.entries_after(feed, after, max_bytes=NEWS_BYTES, max_entries=NEWS_ENTRIES)
             entries = list(enumerate(raws, after + 1))
-        moved.append(Moved(feed, head, entries))
+        moved.append(FeedAdvance(feed, head, entries))
     return moved
 
 
@@ -116,7 +116,7 @@ class MemberKeys:
     """Whose signature a gossip message carries: judged by the member feeds, else by certificates up to the root."""
 
     def __init__(self, root: x509.Certificate, federation_domain: str) -> None:
-        self.view = View()
+        self.view = GossipView()
         self._root = root
         self._federation = federation_domain
         self._brought: dict[str, tuple[bytes, bytes]] = {}

@@ -19,7 +19,7 @@ from collective.catalog.recovery.return_entries import MAX_BATCH_ENTRIES
 from collective.core.errors import CollectiveError, Conflict, Refused
 from collective.net.calls import HAND_BACK
 from collective.net.methods import Caller
-from collective.transfer.feeds.sync import EntryTaker, Pulled
+from collective.transfer.feeds.sync import EntryTaker, PullResult
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2
 
@@ -79,7 +79,7 @@ class RollbackRecovery:
             self._not_before.pop(domain, None)
         self.catalog.notifier.notify()
 
-    async def _pull(self, domain: str, again_at: float) -> Pulled | None:
+    async def _pull(self, domain: str, again_at: float) -> PullResult | None:
         """Fetch all that a member has; None when it does not answer."""
         self._not_before[domain] = again_at
         try:

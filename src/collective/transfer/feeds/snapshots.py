@@ -19,7 +19,7 @@ from collective.catalog import (
     Catalog,
     ChooseMembers,
     Gap,
-    Offer,
+    OfferedSnapshot,
     Reader,
     VersionReference,
     holdings,
@@ -34,11 +34,11 @@ from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import decrypt_key_page, page_name
 from collective.core.errors import CollectiveError, Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.content.upload import Uploaded, upload
+from collective.transfer.content.upload import UploadResult, upload
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -136,7 +136,7 @@ class SnapshotMaker:
             "snapshot.made", store=store_id.hex(), base=base.seq, size_bytes=tree.layout.size_bytes
         )
 
-    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, encrypted: bool) -> Uploaded:
+    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, encrypted: bool) -> UploadResult:
         """One part onto an own node, with the members that shall hold it in its layout."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
         path = self.folder / f"{store_id.hex()[:16]}-{base}-{int(encrypted)}"
@@ -165,7 +165,7 @@ class SnapshotTaker:
     nodes: NodeDirectory
     tickets: TicketIssuer
     dial: Dial
-    paths: Paths
+    paths: PathTable
     folder: Path
     _gates: dict[bytes, asyncio.Lock] = field(default_factory=dict)
 
@@ -217,13 +217,13 @@ class SnapshotTaker:
         if errors:
             raise errors[0]
 
-    async def _open(self, offer: Offer) -> None:
+    async def _open(self, offer: OfferedSnapshot) -> None:
         await self._fetch(offer, offer.owner, encrypted=True)
         await self._drop(offer)
         await in_slices(self.catalog.write, load.open_base(self.catalog.writer, offer.store_id))
         self.catalog.notifier.notify()
 
-    async def _drop(self, offer: Offer) -> None:
+    async def _drop(self, offer: OfferedSnapshot) -> None:
         """Let a snapshot stand for the entries up to its base."""
         feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base.seq)
         if feed is None or feed.dropped_seq >= offer.base.seq:
@@ -236,7 +236,7 @@ class SnapshotTaker:
         await self.catalog.change(truncate.drop_entries, *place)
         self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base.seq)
 
-    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
+    async def _fetch(self, offer: OfferedSnapshot, peer: str, *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""
         layout = offer.encrypted if encrypted else offer.public
         key = self.catalog.reader.store_key(offer.key_name) if encrypted else public_snapshot_key(offer.store_id)
@@ -280,7 +280,7 @@ class SnapshotTaker:
             path.unlink(missing_ok=True)
             await fetcher.close()
 
-    async def _key_that_opens(self, offer: Offer, holders: Sequence[str]) -> bytes | None:
+    async def _key_that_opens(self, offer: OfferedSnapshot, holders: Sequence[str]) -> bytes | None:
         """Which of several keys of a DataStore its snapshot has. The entry of an earlier release names the wrong one
         if the key was rotated while the snapshot was made."""
         keys: list[bytes] = self.catalog.database.column("SELECT key FROM keys WHERE feed_id = ?", offer.store_id)

@@ -90,7 +90,7 @@ class EntryServer:
 
 
 @dataclass(frozen=True)
-class Pulled:
+class PullResult:
     """How a pull ended: whether anything was new here, and whether nothing that was announced is lacking any more.
     `returned`: the peer also said that it keeps nothing of this home's feeds that is not on their chains."""
 
@@ -151,7 +151,7 @@ class EntryTaker:
             except GoesBack as back:
                 await in_slices(self.catalog.write, self.catalog.receiver.go_back(back))
 
-    async def pull(self, domain: str, feeds: Iterable[bytes] | None = None) -> Pulled:
+    async def pull(self, domain: str, feeds: Iterable[bytes] | None = None) -> PullResult:
         """Ask for what these feeds, or all there are, have past our heads. Raises: Unreachable, Refused.
 
         Of a forked feed nothing more is taken, so it is not asked for.
@@ -163,7 +163,7 @@ class EntryTaker:
             here.keys() & theirs if feeds is None else [one for one in feeds if not self.catalog.writer.is_forked(one)]
         )
         if feeds is not None and not wanted:
-            return Pulled(progress=False, complete=True)
+            return PullResult(progress=False, complete=True)
         heads = [feed_pb2.FeedHead(feed_id=feed, head=here.get(feed, nothing)) for feed in wanted]
         if feeds is None:  # we send a former follower no head, so it would offer its snapshot without end
             bases = self._bases.get(domain, {})
@@ -189,7 +189,7 @@ class EntryTaker:
                         new = await self.take(domain, message.feed_id, message.entries)
                         progress = new > 0 or progress
                         if feeds is not None and 2 * new < len(message.entries) and self._has_last(message):
-                            return Pulled(progress, complete=False)  # they come from another member, and sooner
+                            return PullResult(progress, complete=False)  # they come from another member, and sooner
                         earned_seconds = sum(map(len, message.entries)) / LEAST_BYTES_PER_SECOND
                         overdue_seconds = max(0.0, overdue_seconds - earned_seconds)
                 except Conflict:
@@ -200,7 +200,7 @@ class EntryTaker:
                 if overdue_seconds > SILENCE_SECONDS and not message.caught_up:
                     raise Unreachable(f"{domain} has sent next to nothing for {overdue_seconds:.0f} s")
                 asked_at = now()
-        return Pulled(progress, complete, returned)
+        return PullResult(progress, complete, returned)
 
     async def _answers(
         self, domain: str, request: control_pb2.FollowRequest

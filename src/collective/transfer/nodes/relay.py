@@ -51,7 +51,7 @@ HASHES_BYTES = 128 * 32  # the longest hash list, of a chunk of 8 MiB
 NODE_TIMEOUT_SECONDS = 10.0
 
 
-class Beginning(NamedTuple):
+class ChunkPrefix(NamedTuple):
     """So many first segments of a chunk, and the node that has it."""
 
     node: NodeRecord
@@ -130,7 +130,7 @@ class RelayService:
                 hashes, encrypted = await self._copy_from_nodes(part, size)
                 yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)
 
-    async def read_beginnings(self, member: str, wanted: Sequence[Beginning]) -> list[tuple[bytes, bytes]]:
+    async def read_beginnings(self, member: str, wanted: Sequence[ChunkPrefix]) -> list[tuple[bytes, bytes]]:
         """The hash lists and encrypted segments, for a member that may read them; empty for what cannot be had."""
         asked = [(one.chunk.id or b"", encrypted_size(one.chunk.size_bytes), one.segments) for one in wanted]
         async with self._gates[member]:

@@ -27,7 +27,7 @@ from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
 from collective.net.paths.connector import indirect_kind, no_answer
-from collective.net.paths.table import Paths, host_of, kind_of_address
+from collective.net.paths.table import PathTable, host_of, kind_of_address
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import INDIRECT_KINDS, is_indirect
@@ -52,7 +52,7 @@ class PeerCalls:
 
     open_channels: Callable[[], Channels]
     peer_directory: PeerDirectory
-    paths: Paths
+    paths: PathTable
     connections: ConnectionPool
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
 

@@ -21,7 +21,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
-from collective.net.paths.table import Paths, PeerPaths, host_of
+from collective.net.paths.table import PathTable, PeerPaths, host_of
 from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -58,7 +58,7 @@ class ConnectionPool:
     """Data connections by node, dialled when needed. A place that could not be dialled rests for a while, unless it
     is the last resort: then only the callers that waited for that attempt share its failure."""
 
-    def __init__(self, dial: Dial, clock: Clock, paths: Paths) -> None:
+    def __init__(self, dial: Dial, clock: Clock, paths: PathTable) -> None:
         self._dial = dial
         self._clock = clock
         self._paths = paths
@@ -200,7 +200,7 @@ class ConnectionPool:
             ways.answered(pooled.place)
 
     def is_last_resort(self, address: str) -> bool:
-        """See `Paths`."""
+        """See `PathTable`."""
         return self._paths.is_last_resort(self._paths.to_address(address).peer)
 
     def forgive(self, address: str) -> None:

@@ -133,7 +133,7 @@ class PeerDirectory:
         return found
 
     def is_current(self, domain: str) -> bool:
-        """See `Paths`."""
+        """See `PathTable`."""
         member = self._catalog.active_members().get(domain)
         return member is not None and member.is_current
 

@@ -14,7 +14,7 @@ from collective.core.full_seconds import sleep_about
 from collective.net.calls import PING, REACH
 from collective.net.methods import Caller
 from collective.net.paths.choice import PathView
-from collective.net.paths.table import Paths
+from collective.net.paths.table import PathTable
 from collective.net.racing import STAGGER_SECONDS
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.dialing import Dial
@@ -171,7 +171,7 @@ class PathProbes:
     """
 
     dial: Dial
-    paths: Paths
+    paths: PathTable
     members: Callable[[], Iterable[str]]
     clock: Clock
 

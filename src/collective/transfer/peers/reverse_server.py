@@ -54,14 +54,14 @@ _Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker'
 
 
 @dataclass(frozen=True)
-class _Waiting:
+class _ReverseConnection:
     """A member's reverse connection. `over` is set when the member has replaced it with another one."""
 
     connection: DataConnection
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Pace:
+class RateLimiter:
     """Lets bytes pass at a rate, all connections together. `bytes_per_second` 0: nothing is forwarded."""
 
     def __init__(self, bytes_per_second: int, clock: Clock) -> None:
@@ -83,10 +83,10 @@ class ReverseServer:
     """`arrivals` are those of this home's data port. `node_places`: where an own node is dialled, by its address."""
 
     arrivals: Arrivals
-    pace: Pace
+    pace: RateLimiter
     observer: Observer
     node_places: Callable[[str], Sequence[str]] = lambda address: ()
-    _waiting: dict[str, _Waiting] = field(default_factory=dict)
+    _waiting: dict[str, _ReverseConnection] = field(default_factory=dict)
     _joined: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
 
@@ -125,7 +125,9 @@ class ReverseServer:
                 raise Unreachable(f"{member} does not answer over its reverse connection") from None
             return await arrival.connection()
 
-    async def _was_asked(self, waiting: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
+    async def _was_asked(
+        self, waiting: _ReverseConnection, method: DataMethod[_BackRequest, Any], request: _BackRequest
+    ) -> bool:
         """Call the member over its reverse connection. False when it replaced that: its router had forgotten it."""
         asking = asyncio.create_task(method.ask(waiting.connection, request, CALL_BACK_SECONDS))
         leaving = asyncio.create_task(waiting.over.wait())
@@ -142,7 +144,7 @@ class ReverseServer:
         member = caller.peer.member_domain
         before = self._waiting.get(member)
         if before is None or before.connection is not caller.connection:
-            self._waiting[member] = _Waiting(caller.connection)
+            self._waiting[member] = _ReverseConnection(caller.connection)
             if before is not None:
                 before.over.set()
             self.observer.debug("line.waiting", member=member)

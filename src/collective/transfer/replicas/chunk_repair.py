@@ -31,7 +31,7 @@ from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
-from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
 HOLDERS_AT_ONCE = 4  # leaves a film that is watched meanwhile a fifth of the downlink
@@ -79,7 +79,7 @@ class ChunkRepair:
     catalog: Catalog
     nodes: NodeDirectory
     tickets: TicketIssuer
-    elsewhere: Elsewhere
+    elsewhere: RemoteCopies
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer

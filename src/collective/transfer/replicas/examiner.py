@@ -41,9 +41,9 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
     DAY_SECONDS,
     LEAST_BORROWED,
-    Answer,
+    Challenge,
+    ChallengeResult,
     Examination,
-    Question,
     draw_questions,
     questions_due,
 )
@@ -70,14 +70,14 @@ class _Pause(Backoff):
         self.misses = 0
         self.borrowed = 0  # answers for which the bytes were fetched elsewhere
 
-    def note(self, answer: Answer, now: float) -> bool:
+    def note(self, answer: ChallengeResult, now: float) -> bool:
         """Take an answer that showed nothing; whether the copy is missing now. Once may be chance: it was on its way
         between two disks, or a program there began to read it just then."""
         self.begin(now)
-        if answer is Answer.SILENCE:
+        if answer is ChallengeResult.SILENCE:
             return False
         self.misses += 1
-        if answer is Answer.BORROWED:
+        if answer is ChallengeResult.BORROWED:
             self.borrowed += 1
             self.until = now + TICKET_SECONDS * self.borrowed
         return self.misses == 2
@@ -166,7 +166,9 @@ class Examiner:
         known = proofs.examined_members(self.catalog.writer)
         for domain in self.catalog.reader.active_members():
             if domain not in known and domain != self.catalog.own_domain:
-                first = proofs.Examined(self.catalog.clock.wall() - self.random.random() * DAY_SECONDS, failed=False)
+                first = proofs.ExaminedMember(
+                    self.catalog.clock.wall() - self.random.random() * DAY_SECONDS, failed=False
+                )
                 await self.catalog.change(proofs.note_examined, domain, first)
 
     # ------------------------------------------------------------ new copies
@@ -184,10 +186,10 @@ class Examiner:
                 futile_seconds += now - began
             if futile_seconds >= SLOW_SEARCH_SECONDS:
                 self._search_at[domain] = now + SEARCH_PAUSE_FACTOR * futile_seconds
-            questions = [Question(one.version, self._place(domain, one)) for one in due]
+            questions = [Challenge(one.version, self._place(domain, one)) for one in due]
             answers = await self._ask_new(domain, questions, {one.version for one in due if one.missed_at is not None})
             await self._note_new(domain, answers)
-            if set(answers.values()) == {Answer.SILENCE}:
+            if set(answers.values()) == {ChallengeResult.SILENCE}:
                 await self._fell_silent(domain)
                 return
             if len(found) < PROVEN_AT_ONCE:
@@ -195,14 +197,14 @@ class Examiner:
             after = found[-1].version
 
     async def _ask_new(
-        self, domain: str, questions: Sequence[Question], missed: Set[Version]
-    ) -> dict[Question, Answer]:
+        self, domain: str, questions: Sequence[Challenge], missed: Set[Version]
+    ) -> dict[Challenge, ChallengeResult]:
         """The answers about copies. Of those that were never `missed` a sample speaks for the others when all of it is
         shown, or most of it was fetched elsewhere for the answer."""
-        answers = dict.fromkeys(questions, Answer.SHOWN)
+        answers = dict.fromkeys(questions, ChallengeResult.SHOWN)
         gate = asyncio.Semaphore(ASKED_AT_ONCE)
 
-        async def ask(question: Question) -> None:
+        async def ask(question: Challenge) -> None:
             async with gate:
                 answers[question] = await self._ask_watched(domain, question, question.version in missed)
 
@@ -215,13 +217,13 @@ class Examiner:
         others = set(new) - set(sample)
         await asyncio.gather(*(ask(question) for question in questions if question not in others))
         found = [answers[question] for question in sample]
-        if 2 * found.count(Answer.BORROWED) > len(found):
-            answers |= dict.fromkeys(others, Answer.BORROWED)
-        elif any(answer is not Answer.SHOWN for answer in found):
+        if 2 * found.count(ChallengeResult.BORROWED) > len(found):
+            answers |= dict.fromkeys(others, ChallengeResult.BORROWED)
+        elif any(answer is not ChallengeResult.SHOWN for answer in found):
             await asyncio.gather(*(ask(question) for question in questions if question in others))
         return answers
 
-    def _place(self, domain: str, copy: proofs.Unproven) -> float:
+    def _place(self, domain: str, copy: proofs.UnprovenCopy) -> float:
         """Where to ask: again for what was missing; for other bytes where the last ones were fetched elsewhere, since
         those may have been kept."""
         if copy.missed_at is None or self._pause(domain, copy.version).borrowed:
@@ -231,7 +233,7 @@ class Examiner:
     def _pause(self, domain: str, version: Version) -> _Pause:
         return self._pauses.get((domain, version)) or _Pause()
 
-    async def _ask_watched(self, domain: str, question: Question, is_missing: bool) -> Answer:
+    async def _ask_watched(self, domain: str, question: Challenge, is_missing: bool) -> ChallengeResult:
         """Ask for bytes of a new copy, and whether the member fetched them elsewhere for the answer: then it has a
         ticket that it did not have before. One from before is no reproach to a copy that was never missing: media
         servers read a new file before their own home has it."""
@@ -240,30 +242,30 @@ class Examiner:
             return await self._ask(domain, question)
         reads_already = await self._may_have_borrowed(domain, question.version)
         answer = await self._ask(domain, question)
-        if answer is not Answer.SHOWN:
+        if answer is not ChallengeResult.SHOWN:
             return answer
         if reads_already:
             is_suspect = is_missing or self._pause(domain, question.version).borrowed
-            return Answer.BORROWED if is_suspect else Answer.SHOWN
+            return ChallengeResult.BORROWED if is_suspect else ChallengeResult.SHOWN
         if await self._may_have_borrowed(domain, question.version):
-            return Answer.BORROWED
+            return ChallengeResult.BORROWED
         self._unaided[source] += 1
-        return Answer.SHOWN
+        return ChallengeResult.SHOWN
 
-    async def _note_new(self, domain: str, answers: Mapping[Question, Answer]) -> None:
+    async def _note_new(self, domain: str, answers: Mapping[Challenge, ChallengeResult]) -> None:
         if examination := self._examinations.get(domain):
             examination.admit(question.version for question in answers)
         shown, missing = [], []
         borrowed = 0
         for question, answer in answers.items():
-            if answer is Answer.SHOWN:
+            if answer is ChallengeResult.SHOWN:
                 shown.append(question.version)
                 self._pauses.pop((domain, question.version), None)
                 continue
             pause = self._pauses.setdefault((domain, question.version), _Pause())
             if pause.note(answer, self.catalog.clock.monotonic()):
                 missing.append((question.version, question.place))
-                borrowed += answer is Answer.BORROWED
+                borrowed += answer is ChallengeResult.BORROWED
         if shown:
             await self._answered(domain)
             await self.catalog.change(proofs.note_shown, domain, shown)
@@ -293,18 +295,18 @@ class Examiner:
                 examination.drop(question.version)
                 continue
             answer = await self._ask(domain, question)
-            if answer is Answer.SHOWN and await self._may_have_borrowed(domain, question.version):
-                answer = Answer.BORROWED
+            if answer is ChallengeResult.SHOWN and await self._may_have_borrowed(domain, question.version):
+                answer = ChallengeResult.BORROWED
             if examination.note(question, answer, self.catalog.clock.monotonic()):
                 await self._note_missing(domain, [(question.version, question.place)])
-            if answer is Answer.SILENCE:
+            if answer is ChallengeResult.SILENCE:
                 await self._fell_silent(domain)
                 return
             await self._answered(domain)
             await asyncio.sleep(REST_SECONDS)
         if examination.is_over:
             del self._examinations[domain]
-            now = proofs.Examined(self.catalog.clock.wall(), examination.has_failed)
+            now = proofs.ExaminedMember(self.catalog.clock.wall(), examination.has_failed)
             await self.catalog.change(proofs.note_examined, domain, now)
             self.catalog.observer.info(
                 "copies.examined", member=domain, questions=examination.asked, missing=len(examination.missing)
@@ -330,7 +332,7 @@ class Examiner:
                         return True
         return False
 
-    def _draw(self, domain: str, questions: int) -> list[Question]:
+    def _draw(self, domain: str, questions: int) -> list[Challenge]:
         there = totals_at(self.catalog.reader, domain)
         copies = proofs.copies_in_order(self.catalog.writer, domain)
         return draw_questions(copies, there.held, there.held_bytes, questions, self.random)
@@ -344,23 +346,23 @@ class Examiner:
         holder = self._holder(domain, version)
         for indexes in by_count(range(count), ASKED_AT_ONCE):
             places = [(index + self.random.uniform(0.01, 0.99)) / count for index in indexes]
-            answers = await asyncio.gather(*(self._read(holder, Question(version, place)) for place in places))
-            if any(answer is not Answer.SHOWN for answer in answers):
+            answers = await asyncio.gather(*(self._read(holder, Challenge(version, place)) for place in places))
+            if any(answer is not ChallengeResult.SHOWN for answer in answers):
                 return False
         return not await self._may_have_borrowed(domain, version)
 
     def _holder(self, domain: str, version: Version) -> Holder:
         return Holder(domain, *version, self.provider, self.connections, self.catalog.clock)
 
-    async def _ask(self, domain: str, question: Question) -> Answer:
+    async def _ask(self, domain: str, question: Challenge) -> ChallengeResult:
         return await self._read(self._holder(domain, question.version), question)
 
-    async def _read(self, holder: Holder, question: Question) -> Answer:
+    async def _read(self, holder: Holder, question: Challenge) -> ChallengeResult:
         """Read one segment with its chunk's hashes, and compare them with the chunk's id."""
         try:
             found = await self._segment_at(holder.domain, question)
             if found is None:
-                return Answer.SHOWN  # there is nothing to show: a hole
+                return ChallengeResult.SHOWN  # there is nothing to show: a hole
             page_index, page, id_, segment = found
             buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES + HASHES_BYTES))
             hash_bytes, got = await holder.read(id_, page_index, page, segment, 1, buffer, hashes=True)
@@ -368,12 +370,12 @@ class Examiner:
             wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
             is_it = chunk_id(hashes) == id_ and hash_segments(buffer[hash_bytes:got]) == wanted
         except (NotFound, Corrupt):
-            return Answer.MISSING
+            return ChallengeResult.MISSING
         except CollectiveError:
-            return Answer.SILENCE
-        return Answer.SHOWN if is_it else Answer.MISSING
+            return ChallengeResult.SILENCE
+        return ChallengeResult.SHOWN if is_it else ChallengeResult.MISSING
 
-    async def _segment_at(self, domain: str, question: Question) -> tuple[int, bytes, bytes, int] | None:
+    async def _segment_at(self, domain: str, question: Challenge) -> tuple[int, bytes, bytes, int] | None:
         """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. A page that is not here
         is part of the question to the member. Raises: NotFound, Corrupt, Unreachable."""
         layout = self.catalog.reader.layout(*question.version)

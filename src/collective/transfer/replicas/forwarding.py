@@ -63,7 +63,7 @@ class _Source:
 
 
 @dataclass
-class Elsewhere:
+class RemoteCopies:
     """What other homes hold."""
 
     catalog: Catalog

@@ -32,7 +32,7 @@ FAILED_SHARE = 0.25  # who lacks so much of a day's questions counts as gone
 LEAST_BORROWED = 16  # of a few files all may be open in a player
 
 
-class Answer(Enum):
+class ChallengeResult(Enum):
     """What came of a question."""
 
     SHOWN = auto()
@@ -42,7 +42,7 @@ class Answer(Enum):
 
 
 @dataclass(frozen=True)
-class Question:
+class Challenge:
     """Asks for the segment at a place in a version, from 0 to below 1."""
 
     version: Version
@@ -57,7 +57,7 @@ def questions_due(asked_until: float, now: float) -> int:
 
 def draw_questions(
     copies: Iterable[tuple[Version, int]], count: int, size_bytes: float, questions: int, random: Random
-) -> list[Question]:
+) -> list[Challenge]:
     """Draw from (version, bytes) in any order, `count` of them with `size_bytes` together. Fewer come when copies went
     since they were counted."""
     by_files = sorted((random.randrange(count) for _ in range(questions // 2 if count else 0)), reverse=True)
@@ -67,9 +67,9 @@ def draw_questions(
     for index, (version, size) in enumerate(copies):
         while by_files and by_files[-1] == index:
             by_files.pop()
-            found.append(Question(version, random.random()))
+            found.append(Challenge(version, random.random()))
         while by_bytes and by_bytes[-1] < passed + size:
-            found.append(Question(version, (by_bytes.pop() - passed) / size))
+            found.append(Challenge(version, (by_bytes.pop() - passed) / size))
         passed += size
         if not by_files and not by_bytes:
             break
@@ -79,7 +79,7 @@ def draw_questions(
 
 @dataclass
 class _Suspect:
-    question: Question
+    question: Challenge
     first_at: float
 
 
@@ -87,13 +87,13 @@ class _Suspect:
 class Examination:
     """The questions to one holder that were due together. Times in monotonic seconds."""
 
-    waiting: deque[Question]
+    waiting: deque[Challenge]
     asked: int = 0
     borrowed: int = 0
     missing: dict[Version, float] = field(default_factory=dict)  # copies that do not count, and the place in each
     _suspects: dict[Version, _Suspect] = field(default_factory=dict)
 
-    def next(self, now: float) -> Question | None:
+    def next(self, now: float) -> Challenge | None:
         """What to ask now; None: nothing, until later or for good (`is_over`)."""
         for version, suspect in list(self._suspects.items()):
             if now - suspect.first_at > WITHIN_SECONDS:
@@ -102,22 +102,22 @@ class Examination:
                 return suspect.question
         return self.waiting[0] if self.waiting else None
 
-    def note(self, question: Question, answer: Answer, now: float) -> bool:
+    def note(self, question: Challenge, answer: ChallengeResult, now: float) -> bool:
         """Take an answer; whether it shows that a copy is not there."""
         suspect = self._suspects.get(question.version)
-        if answer is Answer.SILENCE:
+        if answer is ChallengeResult.SILENCE:
             return False
         if suspect is not None and suspect.question == question:
             del self._suspects[question.version]
-            if answer is Answer.MISSING:
+            if answer is ChallengeResult.MISSING:
                 self.missing[question.version] = question.place
-            return answer is Answer.MISSING
+            return answer is ChallengeResult.MISSING
         if not self.waiting or self.waiting[0] != question:
             return False  # a second question, which `admit` settled while it was being asked
         self.waiting.popleft()
         self.asked += 1
-        self.borrowed += answer is Answer.BORROWED
-        if answer is Answer.MISSING and suspect is None and question.version not in self.missing:
+        self.borrowed += answer is ChallengeResult.BORROWED
+        if answer is ChallengeResult.MISSING and suspect is None and question.version not in self.missing:
             self._suspects[question.version] = _Suspect(question, now)
         return False
 

@@ -40,7 +40,7 @@ from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
-from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.receiver import COPIES_PER_CALL, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -149,7 +149,7 @@ class ReplicaSender:
     catalog: Catalog
     nodes: NodeDirectory
     coordinators: PeerCalls
-    elsewhere: Elsewhere  # sends on what is not here any more
+    elsewhere: RemoteCopies  # sends on what is not here any more
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now

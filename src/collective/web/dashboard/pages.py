@@ -14,8 +14,8 @@ from collective.core.errors import CollectiveError
 from collective.core.tasks import is_set_within
 from collective.web.dashboard.access import brings_cookie, greet
 from collective.web.dashboard.speeds import Speeds
-from collective.web.dashboard.view import View, make_view
-from collective.web.sources import Sources
+from collective.web.dashboard.view import PageView, make_view
+from collective.web.sources import StatusSources
 
 SECTIONS = ("answer", "transfers", "stores", "homes", "disks", "mounts", "grants", "invites")  # macros of sections.html
 LOOK_SECONDS = 5.0
@@ -33,7 +33,7 @@ HEADERS = {
 class Dashboard:
     """The handlers of one home's dashboard."""
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: StatusSources) -> None:
         self._sources = sources
         self._speeds = Speeds()
         self._closing = asyncio.Event()
@@ -94,12 +94,12 @@ class Dashboard:
         """End the streams of all open pages."""
         self._closing.set()
 
-    async def _look(self) -> View:
+    async def _look(self) -> PageView:
         report, access = await self._sources.report(), await self._sources.access()
         speeds = self._speeds.note(access["copies"], asyncio.get_running_loop().time())
         return make_view(report, access, speeds, self._sources.now())
 
-    def _sections(self, view: View) -> dict[str, Markup]:
+    def _sections(self, view: PageView) -> dict[str, Markup]:
         """The parts of the page that change, by the id of their place in it."""
         return {name: getattr(self._macros, name)(view) for name in SECTIONS}
 
@@ -111,7 +111,7 @@ def _text(name: str) -> str:
     return resources.files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
-def add_dashboard(application: web.Application, sources: Sources) -> None:
+def add_dashboard(application: web.Application, sources: StatusSources) -> None:
     """`/`, and what belongs to it below `/dashboard/`."""
     dashboard = Dashboard(sources)
     application.router.add_get("/", dashboard.page)

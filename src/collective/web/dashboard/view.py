@@ -75,7 +75,7 @@ class Row:
 
 
 @dataclass(frozen=True)
-class View:
+class PageView:
     """The whole page."""
 
     tone: str
@@ -94,7 +94,7 @@ class View:
     grants: tuple[Row, ...]
 
 
-def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, float], now: float) -> View:
+def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, float], now: float) -> PageView:
     """`access`: as `health/access_document` makes it. `speeds`: bytes a second to members, of those that move. `now` in
     seconds since 1970."""
     own = report["address"].partition("@")[2]
@@ -103,7 +103,7 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
     expected = {note["subject"] for note in report["notes"] if note["kind"] in ("member-down", "node-down")}
     full = {finding["subject"] for finding in report["findings"] if finding["kind"] == "disk-full"}
     stored = {row["member"]: row["used_bytes"] for row in report["pledges"]["members"]}
-    return View(
+    return PageView(
         tone=tone,
         answer=answer,
         detail=detail,
