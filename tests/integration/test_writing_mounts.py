@@ -703,7 +703,7 @@ def test_truncating_and_removing_a_name_that_was_moved_elsewhere_do_not_deadlock
             (two / name).rename(two / f"{name}.old")
             calls = pool.submit(os.truncate, one / name, 0), pool.submit(os.unlink, one / name)
             try:
-                assert all(isinstance(call.exception(10), FileNotFoundError) for call in calls)
+                assert [type(call.exception(10)) for call in calls] == [FileNotFoundError] * 2
             except TimeoutError:
                 subprocess.run(["umount", "--force", "--lazy", one.parent], check=False)  # no signal ends them
                 raise
