@@ -701,9 +701,10 @@ def test_truncating_and_removing_a_name_that_was_moved_elsewhere_do_not_deadlock
             (two / name).touch()
             wait_for((one / name).exists, "the file")
             (two / name).rename(two / f"{name}.old")
-            calls = pool.submit(os.truncate, one / name, 0), pool.submit(os.unlink, one / name)
+            calls = [pool.submit(os.truncate, one / name, 0), pool.submit(os.unlink, one / name)]
+            calls.append(pool.submit(os.truncate, one / name, 0))  # reaches the mount after the name was dropped
             try:
-                assert [type(call.exception(10)) for call in calls] == [FileNotFoundError] * 2
+                assert [type(call.exception(10)) for call in calls] == [FileNotFoundError] * 3
             except TimeoutError:
                 subprocess.run(["umount", "--force", "--lazy", one.parent], check=False)  # no signal ends them
                 raise

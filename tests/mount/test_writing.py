@@ -1063,6 +1063,30 @@ async def test_a_name_that_is_being_created_is_not_taken_back(
     assert not taken_back
 
 
+@pytest.mark.parametrize("by_descriptor", [False, True])
+async def test_a_moved_file_is_not_emptied_by_a_name_that_the_kernel_has_just_dropped(
+    home: Home, by_descriptor: bool
+) -> None:
+    """Two programs have walked the old path, and their requests arrive after the invalidation."""
+    one, two = await home.mount(), await home.mount()
+    await create(two, top(two), b"log", b"kept")
+    await two.settled()
+    ino = one.files.lookup(top(one), b"log").ino
+    await two.files.rename((top(two), b"log"), (top(two), b"log.old"), 0)
+    await two.settled()
+    one.files._kernel_cache.taken_back([Invalidation(top(one), b"log")], one.files._now())
+    for thread in (7, 8):
+        with pytest.raises(OSError, match="another file"):
+            await one.files.open(ino, os.O_WRONLY | os.O_TRUNC, thread=thread)
+    assert await read_all(one, ino) == b"kept"
+
+    if not by_descriptor:
+        one.files.lookup(top(one), b"log.old")
+    opened = await one.files.open(ino, os.O_WRONLY | os.O_TRUNC, thread=7 if by_descriptor else 9)
+    one.files.release(opened.handle)
+    assert one.files.getattr(ino).size_bytes == 0
+
+
 # ------------------------------------------------------------ names that never rest
 
 

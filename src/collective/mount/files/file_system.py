@@ -285,7 +285,7 @@ class FileSystem:
             await self.preparation.file(ino)
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:
-            found = await self.check_name(ino, to_write=not to_read)
+            found = await self.check_name(ino, flags, thread)
         return await self._open(ino, flags, found, by_root=by_root, thread=thread)
 
     async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:
@@ -318,21 +318,25 @@ class FileSystem:
                 return self._view.get(node.ino)
         return node
 
-    async def check_name(self, ino: int, *, to_write: bool, holds_inode: bool = False) -> Node | None:
+    async def check_name(self, ino: int, flags: int, thread: int, *, holds_inode: bool = False) -> Node | None:
         """The kernel names an inode alone. If the name it knows that by stands for another one since (another mount or
         home renamed it a moment ago), it has to look again, else one file is taken for the other. The node, if the name
-        had to be looked up. `holds_inode`: the kernel has locked the inode for this request, as for truncate(2).
+        had to be looked up. `flags` are those of open(2). `holds_inode`: the kernel has locked the inode for this
+        request, as for truncate(2).
 
         Raises: OSError (ESTALE), upon which Linux walks the whole path anew. Source: path-lookup.rst, LOOKUP_REVAL.
         """
         node, is_stale = None, False
         for entry in self._kernel_cache.possibly_stale_names(ino, self._now()):
-            if to_write and self._changes is not None:
+            if flags & CHANGING_FLAGS and self._changes is not None:
                 with suppress(NotFound):  # the folder is gone too
                     await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
                 await self._files.drop_name(Invalidation(*entry), holds_inode=holds_inode)
                 is_stale = True
+        # Only where the content would be lost: an NFS server passes ESTALE on to programs that have the file open.
+        if flags & os.O_TRUNC and self._kernel_cache.needs_new_lookup(ino, thread, self._now()):
+            is_stale = True
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")
         return node

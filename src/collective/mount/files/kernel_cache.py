@@ -63,6 +63,7 @@ class KernelCache:
         self._earlier_names = BoundedMap[int, list[Entry]](MAXIMUM_CACHED)  # ino -> its entries before that one
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
         self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
+        self._names_dropped = BoundedMap[int, tuple[float, set[int]]](MOST_REPLACED)  # ino -> when; threads refused
 
     def __len__(self) -> int:
         return len(self._nodes) + len(self._entries)
@@ -167,6 +168,17 @@ class KernelCache:
                 stale.append(entry)
         return stale
 
+    def needs_new_lookup(self, ino: int, thread: int, now: float) -> bool:
+        """Whether a thread may have found this inode by a stale name just before the kernel dropped that name.
+
+        True once for each thread: a path through /proc/self/fd or a bind mount leads to the inode without any lookup.
+        """
+        dropped_at, refused = self._names_dropped.get(ino) or (-inf, set())
+        if now - dropped_at > self.timeout_seconds or ino in self._name_of or thread in refused:
+            return False
+        refused.add(thread)
+        return True
+
     def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
         """As `stale`, of the entries with one of these names alone."""
         for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
@@ -179,6 +191,7 @@ class KernelCache:
                 cached = self._entries.get((stale.ino, stale.name))
                 if cached is not None and cached[1] <= began:
                     self.take_entry((stale.ino, stale.name))
+                    self._names_dropped[cached[0]] = began, set()
 
     def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""

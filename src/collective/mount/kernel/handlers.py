@@ -245,7 +245,7 @@ class Operations(pyfuse3.Operations):
         ctx: pyfuse3.RequestContext,
     ) -> pyfuse3.EntryAttributes:
         if fields.update_size and fh is None:
-            await self._files.check_name(self._ino(inode), to_write=True, holds_inode=True)
+            await self._files.check_name(self._ino(inode), os.O_TRUNC, ctx.pid, holds_inode=True)
         asked = AttributeChange(
             mode=stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             uid=self._given(attr.st_uid, self._settings.uid) if fields.update_uid else None,
