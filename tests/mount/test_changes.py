@@ -135,6 +135,34 @@ def test_a_renamed_name_is_known_by_the_kernel_and_taken_back_when_others_move_i
     assert cache.possibly_stale_names(ino, 1.0) == []
 
 
+def test_a_stale_name_stays_stale_when_it_is_renamed_under_a_lease(names: MemoryNames) -> None:
+    """Another mount has rotated the log. This one moves the new log, while its kernel moves the old inode."""
+    old = names.make_file(b"log.1", b"old")
+    cache = KernelCache(names, 5.0, lambda parent: 1.0)
+    cache.add(names.get(old), 0.0, ROOT_INO, b"log")
+    names.make_file(b"moved", b"new")
+    cache.renamed((ROOT_INO, b"log"), (ROOT_INO, b"moved"), 2.0, exchanged=False)
+    assert cache.possibly_stale_names(old, 2.0) == [(ROOT_INO, b"moved")]
+    assert stale(cache, 2.0) == [Invalidation(ROOT_INO, b"moved")]
+
+
+@pytest.mark.parametrize("request_kind", ["lookup", "listing", "unlink"])
+def test_each_thread_looks_up_a_file_once_whose_name_turned_out_stale(names: MemoryNames, request_kind: str) -> None:
+    old, new = names.make_file(b"log.1", b"old"), names.make_file(b"log", b"new")
+    cache = KernelCache(names, 5.0)
+    cache.add(names.get(old), 0.0, ROOT_INO, b"log")
+    assert not cache.note_lookup(old, 7, 0.0)
+    if request_kind == "lookup":
+        cache.add(names.get(new), 1.0, ROOT_INO, b"log")
+    elif request_kind == "listing":
+        cache.add_entries([(1, b"log", names.get(new))], 1.0, ROOT_INO)
+    else:
+        cache.removed((ROOT_INO, b"log"), new, 1.0)
+    assert [cache.note_lookup(old, thread, 2.0) for thread in (7, 8, 7)] == [True, True, False]
+    assert not cache.note_lookup(new, 7, 2.0)
+    assert not cache.note_lookup(old, 9, 7.0)
+
+
 def test_what_the_kernel_hears_while_something_is_taken_back_stays_told(names: MemoryNames) -> None:
     ino = names.make_file(b"a", b"1")
     cache = KernelCache(names, 5.0)
@@ -152,7 +180,7 @@ def test_a_name_that_became_another_files_is_doubted_while_it_is_known(names: Me
     for ino, now in ((film, 0.0), (better, 1.0)):
         cache.add(names.get(ino), now, ROOT_INO, b"link")
     assert cache.possibly_stale_names(film, 2.0) == [(ROOT_INO, b"link")]
-    cache.take_entry((ROOT_INO, b"link"))
+    cache.removed((ROOT_INO, b"link"), film, 1.0)
     assert cache.possibly_stale_names(film, 2.0) == []
 
 

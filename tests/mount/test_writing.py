@@ -1081,7 +1081,7 @@ async def test_a_moved_file_is_not_emptied_by_a_name_that_the_kernel_has_just_dr
     assert await read_all(one, ino) == b"kept"
 
     if not by_descriptor:
-        one.files.lookup(top(one), b"log.old")
+        one.files.lookup(top(one), b"log.old", thread=9)
     opened = await one.files.open(ino, os.O_WRONLY | os.O_TRUNC, thread=7 if by_descriptor else 9)
     one.files.release(opened.handle)
     assert one.files.getattr(ino).size_bytes == 0

@@ -128,6 +128,7 @@ class FileSystem:
             if self.again.keeps(thread, node):
                 break
             node = self._view.lookup(parent_ino, name)
+        self._kernel_cache.note_lookup(node.ino, thread, self._now())
         return self._note_cached(self._files.as_read(node), parent_ino, name)
 
     def readlink(self, ino: int, thread: int = 0) -> bytes:
@@ -214,7 +215,7 @@ class FileSystem:
     def _removed_name(self, entry: Entry, removed: int) -> None:
         """Update the kernel's cache after a removal that the kernel asked for."""
         self.listings.name_changed(*entry, is_new=False)
-        self._kernel_cache.take_entry(entry)
+        self._kernel_cache.removed(entry, removed, self._now())
         self._kernel_cache.changed_here(entry[0])
         self._kernel_cache.changed_here(removed)
 
@@ -335,7 +336,7 @@ class FileSystem:
                 await self._files.drop_name(Invalidation(*entry), holds_inode=holds_inode)
                 is_stale = True
         # Only where the content would be lost: an NFS server passes ESTALE on to programs that have the file open.
-        if flags & os.O_TRUNC and self._kernel_cache.needs_new_lookup(ino, thread, self._now()):
+        if flags & os.O_TRUNC and self._kernel_cache.note_lookup(ino, thread, self._now()):
             is_stale = True
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")

@@ -63,7 +63,8 @@ class KernelCache:
         self._earlier_names = BoundedMap[int, list[Entry]](MAXIMUM_CACHED)  # ino -> its entries before that one
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
         self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
-        self._names_dropped = BoundedMap[int, tuple[float, set[int]]](MOST_REPLACED)  # ino -> when; threads refused
+        # ino -> when a name of it turned out to be stale, and the threads that have looked it up since
+        self._lost_a_name = BoundedMap[int, tuple[float, set[int]]](MOST_REPLACED)
 
     def __len__(self) -> int:
         return len(self._nodes) + len(self._entries)
@@ -88,8 +89,8 @@ class KernelCache:
             if ino in nodes:
                 nodes.move_to_end(ino)
             nodes[ino] = (node, now, parent_ino)
-            if entry in entries:
-                entries.move_to_end(entry)
+            if (before := entries.pop(entry, None)) and before[0] != ino:
+                self._lost_a_name[before[0]] = now, set()
             entries[entry] = (ino, now)
             if name_of.setdefault(ino, entry) != entry:
                 self._add_name(ino, entry)
@@ -104,12 +105,13 @@ class KernelCache:
 
     def _put_entry(self, entry: Entry, ino: int, now: float) -> None:
         entries = self._entries
-        entries.pop(entry, None)
+        if (before := entries.pop(entry, None)) and before[0] != ino:
+            self._lost_a_name[before[0]] = now, set()
         entries[entry] = (ino, now)
         if self._name_of.setdefault(ino, entry) != entry:
             self._add_name(ino, entry)
         if len(entries) > MAXIMUM_CACHED:
-            self.take_entry(next(iter(entries)))
+            self._take_entry(next(iter(entries)))
 
     def _add_name(self, ino: int, entry: Entry) -> None:
         """The kernel has a further name of the inode: a hard link, or it was renamed elsewhere."""
@@ -117,12 +119,17 @@ class KernelCache:
         self._earlier_names[ino] = [one for one in earlier if one != entry][:MOST_EARLIER_NAMES]
         self._name_of[ino] = entry
 
-    def take_entry(self, entry: Entry) -> tuple[int, float] | None:
+    def _take_entry(self, entry: Entry) -> tuple[int, float] | None:
         """The kernel does not have this name any more. Its inode, and when it was cached."""
         cached = self._entries.pop(entry, None)
         if cached is not None and self._name_of.get(cached[0]) == entry:
             del self._name_of[cached[0]]
         return cached
+
+    def removed(self, entry: Entry, ino: int | None, now: float) -> None:
+        """The kernel has dropped a name, which belonged to `ino` by then."""
+        if (cached := self._take_entry(entry)) and cached[0] != ino:
+            self._lost_a_name[cached[0]] = now, set()
 
     def changed_here(self, ino: int) -> None:
         """The kernel asked for a change of this inode, and will ask again for its attributes."""
@@ -130,10 +137,14 @@ class KernelCache:
         self._sizes_dropped.pop(ino, None)
 
     def renamed(self, old: Entry, new: Entry, now: float, *, exchanged: bool) -> None:
-        """The kernel asked for a rename: what it has cached of the old name now belongs to the new one."""
-        moved, replaced = self.take_entry(old), self.take_entry(new)
-        for entry, cached in ((new, moved), (old, replaced if exchanged else None)):
+        """The kernel asked for a rename: what it has cached of the old name now belongs to the new one, even if
+        that was stale and another file has moved."""
+        moved, replaced = self._take_entry(old), self._take_entry(new)
+        for source, entry, cached in ((old, new, moved), (new, old, replaced if exchanged else None)):
             if cached is not None:
+                may_be_stale = cached[1] < self._certain_since(source[0]) or cached[0] in self._lost_a_name
+                if may_be_stale and self._entry(*entry) != cached[0]:
+                    self._lost_a_name[cached[0]] = now, set()
                 self._put_entry(entry, cached[0], now)
                 self.changed_here(cached[0])
 
@@ -164,19 +175,20 @@ class KernelCache:
             if entry is None or (cached := self._entries.get(entry)) is None:  # it became another file's, and went then
                 continue
             is_its_own = cached[0] == ino or entry is self._name_of.get(ino)  # the last: replaced while it is opened
-            if is_its_own and now - self.timeout_seconds <= cached[1] < self._certain_since(entry[0]):
+            is_recent = now - self.timeout_seconds <= cached[1]
+            if is_its_own and is_recent and (cached[1] < self._certain_since(entry[0]) or ino in self._lost_a_name):
                 stale.append(entry)
         return stale
 
-    def needs_new_lookup(self, ino: int, thread: int, now: float) -> bool:
-        """Whether a thread may have found this inode by a stale name just before the kernel dropped that name.
+    def note_lookup(self, ino: int, thread: int, now: float) -> bool:
+        """A thread looks this inode up, or is about to be sent to. Whether it has to: until then it may have come by a
+        stale name, just before the kernel dropped that name.
 
         True once for each thread: a path through /proc/self/fd or a bind mount leads to the inode without any lookup.
         """
-        dropped_at, refused = self._names_dropped.get(ino) or (-inf, set())
-        if now - dropped_at > self.timeout_seconds or ino in self._name_of or thread in refused:
+        if (lost := self._lost_a_name.get(ino)) is None or now - lost[0] > self.timeout_seconds or thread in lost[1]:
             return False
-        refused.add(thread)
+        lost[1].add(thread)
         return True
 
     def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
@@ -190,8 +202,7 @@ class KernelCache:
             if stale.name is not None:
                 cached = self._entries.get((stale.ino, stale.name))
                 if cached is not None and cached[1] <= began:
-                    self.take_entry((stale.ino, stale.name))
-                    self._names_dropped[cached[0]] = began, set()
+                    self.removed((stale.ino, stale.name), None, began)
 
     def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
@@ -215,7 +226,7 @@ class KernelCache:
             if not at % SORTED_AT_ONCE:
                 yield None
         for at, (entry, (ino, cached_at)) in enumerate(list(self._entries.items())):
-            if cached_at < certain(entry[0]):
+            if cached_at < certain(entry[0]) or ino in self._lost_a_name:
                 entries[entry] = ino
                 names.setdefault(entry[0], {})[entry[1]] = None
             if not at % SORTED_AT_ONCE:
@@ -276,7 +287,7 @@ class KernelCache:
         while self._nodes and next(iter(self._nodes.values()))[1] < oldest:
             self._nodes.popitem(last=False)
         while self._entries and next(iter(self._entries.values()))[1] < oldest:
-            self.take_entry(next(iter(self._entries)))
+            self._take_entry(next(iter(self._entries)))
         if len(self._name_of) > len(self._entries) + MOST_REPLACED:
             self._name_of = {ino: entry for ino, entry in self._name_of.items() if entry in self._entries}
 
