@@ -1063,6 +1063,38 @@ async def test_a_name_that_is_being_created_is_not_taken_back(
     assert not taken_back
 
 
+async def test_one_new_lookup_suffices_after_a_known_file_was_moved_over_another(home: Home) -> None:
+    one, two = await home.mount(), await home.mount()
+    for name in (b"a", b"b"):
+        await create(two, top(two), name, name)
+    await two.settled()
+    moved, replaced = (one.files.lookup(top(one), name).ino for name in (b"a", b"b"))
+    await two.files.rename((top(two), b"a"), (top(two), b"b"), 0)
+
+    async def take_back(stale: Invalidation) -> None:
+        one.files._kernel_cache.taken_back([stale], one.files._now())
+
+    one.writing.files.take_back = take_back
+    with pytest.raises(OSError, match="another file"):
+        await one.files.open(replaced, os.O_WRONLY | os.O_TRUNC)
+    assert one.files.lookup(top(one), b"b").ino == moved
+    one.files.release((await one.files.open(moved, os.O_WRONLY | os.O_TRUNC)).handle)
+
+
+async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
+    """Its first content goes with its create, which therefore brings no lease."""
+    one, two = await home.mount(), await home.mount()
+    await create(one, top(one), b"log", b"1")
+    log = await one.files.open(one.files.lookup(top(one), b"log").ino, os.O_WRONLY)
+    await one.files.write(log.handle, 1, b"2")
+    await create(two, top(two), b"log", b"3", os.O_APPEND)
+    one.files.release(log.handle)
+    await two.settled()
+    await one.settled()
+    assert len(names_in(one, top(one))) == 1
+    assert await read_all(one, one.files.lookup(top(one), b"log").ino) == b"123"
+
+
 @pytest.mark.parametrize("by_descriptor", [False, True])
 async def test_a_moved_file_is_not_emptied_by_a_name_that_the_kernel_has_just_dropped(
     home: Home, by_descriptor: bool

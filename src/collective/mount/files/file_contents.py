@@ -75,7 +75,11 @@ class FileContents:
     async def hold(self, node: Node) -> None:
         """Return when the library has what other mounts of this home wrote to a file, and only this one changes it;
         that holds until the caller's next `await`."""
-        if node.store_id is None or not node.link_count or self.write_back.is_new(node.store_id, node.number):
+        if (
+            node.store_id is None
+            or not node.link_count
+            or self.write_back.is_leased_by_create(node.store_id, node.number)
+        ):
             return
         if self._dirty.get(node.ino) is None:
             await self.write_back.throttle(node.store_id)
@@ -89,7 +93,7 @@ class FileContents:
         """Around a wait for room, during which another mount may take the lease. One that could not be had before is
         not waited for twice."""
         key = node.store_id or b"", node.number
-        was_held = self.write_back.is_new(*key) or self._leases.holds((key,))
+        was_held = self.write_back.is_leased_by_create(*key) or self._leases.holds((key,))
         yield
         if was_held and not self._leases.holds((key,)):
             await self.hold(node)

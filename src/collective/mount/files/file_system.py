@@ -334,6 +334,8 @@ class FileSystem:
                     await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
                 await self._files.drop_name(Invalidation(*entry), holds_inode=holds_inode)
+                for other in self._stale_names_of_file_at(entry):  # the kernel looks again only once
+                    await self._files.drop_name(Invalidation(*other), holds_inode=holds_inode)
                 is_stale = True
         # Only where the content would be lost: an NFS server passes ESTALE on to programs that have the file open.
         if flags & os.O_TRUNC and self._kernel_cache.note_lookup(ino, thread, self._now()):
@@ -341,6 +343,14 @@ class FileSystem:
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")
         return node
+
+    def _stale_names_of_file_at(self, entry: Entry) -> list[Entry]:
+        try:
+            ino = self._view.lookup(*entry).ino
+        except CollectiveError:
+            return []
+        names = self._kernel_cache.possibly_stale_names(ino, self._now())
+        return [name for name in names if self.standing(*name, ino) is None]
 
     async def create(self, parent_ino: int, name: bytes, new: NewInode, flags: int) -> tuple[OpenedFile, Node]:
         """open(2) with O_CREAT, of a name the kernel did not find."""

@@ -249,6 +249,11 @@ class WriteBack:
         """Whether this mount made the file, and the library does not have it yet."""
         return store_id in self._queues and number in self._queues[store_id].creates
 
+    def is_leased_by_create(self, store_id: bytes, number: int) -> bool:
+        """Whether the file is new, and its create brings no content: the coordinator then leases it to this mount."""
+        item = self._queues[store_id].creates.get(number) if store_id in self._queues else None
+        return item is not None and not (item.change and item.change.operation.create.HasField("content"))
+
     def opened(self, ino: int) -> None:
         """One more handle that may write to the file."""
         self.dirty.writers[ino] = self.dirty.writers.get(ino, 0) + 1
