@@ -81,7 +81,7 @@ class MemoryCommitter:
         await asyncio.sleep(0)
         self.coordinator.check()
         for parent, made in made_directories(store_id, operations):  # made under a lease, it is its maker's too
-            if self.coordinator.holders.get(parent) is self:
+            if parent is None or self.coordinator.holders.get(parent) is self:
                 self.coordinator.holders[made] = self
         outcomes, _ = commit_operations(
             self.coordinator.catalog.writer,

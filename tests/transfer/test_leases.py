@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import stat
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -18,6 +19,8 @@ from collective.transfer.writes.lease_table import (
     Directory,
     LeaseTable,
 )
+from collective.transfer.writes.validation import made_directories
+from collective.wire import submit_pb2
 
 HERE: Directory = (b"s" * 32, 1)
 THERE: Directory = (b"s" * 32, 2)
@@ -154,6 +157,17 @@ def test_a_directory_made_under_a_lease_belongs_to_its_maker() -> None:
     assert table.ask(2, THERE, 0.1).recall == 1
     table.ask(2, (b"s" * 32, 3), 0.1)
     assert not table.created(1, HERE, (b"s" * 32, 3), 0.1)
+
+
+def test_a_new_file_belongs_to_its_maker_without_the_folders_lease() -> None:
+    """As in another member's DataStore."""
+    change = submit_pb2.StagedOperation(operation={"create": {"parent": 1, "inode": 9, "mode": stat.S_IFREG}})
+    ((parent, file),) = made_directories(HERE[0], [change])
+    table = table_with(1, 2)
+    assert not table.created(3, parent, file, 0.0)
+    assert not table.created(1, parent, file, TERM_SECONDS)
+    assert table.created(1, parent, file, 0.0)
+    assert table.ask(2, file, 0.1).recall == 1
 
 
 def test_a_session_that_holds_very_many_is_asked_for_the_oldest() -> None:

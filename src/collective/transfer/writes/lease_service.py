@@ -253,8 +253,8 @@ class LeaseService:
         """Whether no mount has made names in the directory from memory, or is about to."""
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
 
-    def created(self, session: int, made: Iterable[tuple[Directory, Directory]]) -> None:
-        """Each (parent, directory) made under a lease belongs to the same session, before others can see it."""
+    def created(self, session: int, made: Iterable[tuple[Directory | None, Directory]]) -> None:
+        """Lease the `made_directories` to the session, before others can see them."""
         for parent, directory in made:
             self.table.created(session, parent, directory, self._clock.monotonic())
         self._recall_oldest(session)

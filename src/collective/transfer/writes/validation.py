@@ -120,10 +120,10 @@ def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.Staged
 
 def made_directories(
     store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]
-) -> Iterator[tuple[Directory, Directory]]:
+) -> Iterator[tuple[Directory | None, Directory]]:
     """(parent, what is made) of each directory that is created, and of each file that comes without its content: its
-    maker is about to write it."""
+    maker is about to write it. A file's lease needs no parent's, which mounts do not take in others' DataStores."""
     for change in operations:
         create = change.operation.create
         if stat.S_ISDIR(create.mode) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
-            yield (store_id, create.parent), (store_id, create.inode)
+            yield (store_id, create.parent) if stat.S_ISDIR(create.mode) else None, (store_id, create.inode)
