@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 from support.file_calls import Side, compare_calls
@@ -708,6 +710,49 @@ def test_truncating_and_removing_a_name_that_was_moved_elsewhere_do_not_deadlock
             except TimeoutError:
                 subprocess.run(["umount", "--force", "--lazy", one.parent], check=False)  # no signal ends them
                 raise
+
+
+def change_file(folder: Path, kind: str, name: str, other: str, data: bytes) -> bool:
+    """Whether the file was found."""
+    try:
+        if kind == "rename":
+            (folder / name).rename(folder / other)
+        elif kind == "truncate":
+            os.truncate(folder / name, 1)
+        else:
+            with (folder / name).open(kind) as file:
+                file.write(data)
+    except FileNotFoundError:
+        return False
+    return True
+
+
+@pytest.mark.long
+def test_changes_at_two_mounts_in_turn_end_as_in_a_local_folder(alice: Home, tmp_path: Path) -> None:
+    """Except that a new name may show late, and that a replaced file's unsent save is kept under a conflict name."""
+    mounts = mounted(alice, tmp_path / "one"), mounted(alice, tmp_path / "two")
+
+    def contents(folder: Path) -> dict[str, bytes]:
+        return {name: (folder / name).read_bytes() for name in "abc" if (folder / name).exists()}
+
+    def play(seed: str) -> None:
+        random = Random(seed)
+        for top in (tmp_path, *mounts):
+            (top / seed).mkdir(exist_ok=True)
+        for _ in range(14):
+            kind = random.choice(["wb", "wb", "ab", "r+b", "truncate", "rename", "rename"])
+            step = kind, *random.sample("abc", 2), random.randbytes(random.choice([4, 4, 30_000]))
+            if change_file(tmp_path / seed, *step):
+                wait_for(partial(change_file, random.choice(mounts) / seed, *step), f"the name, with seed {seed}")
+
+    seeds = [str(seed) for seed in range(40)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(play, seeds))
+    for mount in mounts:
+        alice.ok("umount", mount.parent)
+    top = mounted(alice, tmp_path / "three")
+    for seed in seeds:
+        assert contents(top / seed) == contents(tmp_path / seed), seed
 
 
 @pytest.mark.long
