@@ -679,6 +679,26 @@ async def test_a_change_whose_answer_is_lost_is_done_once(
     assert names_in(mount, top(mount)) == ([b"new"] if change == "rename" else [b"file", b"new"])
 
 
+async def test_a_folder_that_was_shown_from_memory_goes_when_a_command_removes_it(
+    bob: tuple[Mount, BobsCommitter],
+) -> None:
+    mount, committer = bob
+    applied = [submit_pb2.OperationOutcome(outcome=submit_pb2.APPLIED)]
+    with patch.object(committer, "submit", AsyncMock(return_value=applied)) as submit:
+        made = await mount.files.make(top(mount), b"folder", folder())
+    store_id, (creation,) = submit.call_args.args
+    removal = submit_pb2.StagedOperation(
+        operation={
+            "id": {"writer": BOB, "random": bytes(16)},
+            "actor": creation.operation.actor,
+            "unlink": {"parent": 1, "name": b"folder", "inode": made.number},
+        }
+    )
+    await committer.submit(store_id, [creation, removal], compare_and_set=False)
+    await mount.writing.flush_paths(control_pb2.FlushMountsRequest(changed_names=[b"folder"]))
+    assert names_in(mount, top(mount)) == []
+
+
 async def test_a_folder_that_was_shown_from_memory_keeps_its_files(bob: tuple[Mount, BobsCommitter]) -> None:
     """A file in it reaches the database before the mount looks whether the folder has."""
     mount, committer = bob

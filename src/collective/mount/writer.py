@@ -136,6 +136,7 @@ class Writer:
 
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
         if request.changed_names:
+            self.refresh()  # a name that is still shown from memory would look unchanged
             await self.files.names_changed(request.changed_names)
         else:
             await self.write_back.flush_paths(self._library, request)
