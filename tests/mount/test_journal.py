@@ -766,6 +766,38 @@ async def fill_small(journal: Journal) -> list[int]:
     ]
 
 
+async def test_rewritten_operations_count_together_wherever_the_journal_ends(place: Place) -> None:
+    journal = await place.open()
+    old, new = [operation(b"a"), operation(b"b")], [operation(b"c"), operation(b"d")]
+    seqs = [journal.append_operation(STORE, one) for one in old]
+    begin = journal.size_bytes
+    for seq, one in zip(seqs, new, strict=True):
+        journal.rewrite_operation(seq, STORE, one)
+    journal.write_held()
+    end = journal.size_bytes
+    rewrites_end = end - 32
+    for size in (begin + 1, (begin + rewrites_end) // 2, rewrites_end, end - 1, end):
+        copy = place.copy(f"cut-{size}")
+        os.truncate(next(copy.rglob("*.segment")), size)
+        for _ in range(2):  # a later settlement must not complete them
+            again = await place.open(path=copy)
+            assert [record.operation for record in again.recovered] == (new if size == end else old)
+            again.settle([again.append_operation(STORE, operation(b"later"))])
+            await place.close(again)
+
+
+async def test_compaction_copies_an_operation_as_it_was_rewritten(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = await place.open()
+    seq = journal.append_operation(STORE, operation(b"old"))
+    end_segment(journal)
+    journal.rewrite_operation(seq, STORE, new := operation(b"new"))
+    monkeypatch.setattr(journal.space, "mostly_over", lambda live_bytes: True)
+    assert await journal.compact()
+    assert (await place.open(path=place.copy("killed"))).recovered == (OperationRecord(seq, STORE, new),)
+
+
 async def test_a_removed_file_stays_removed_when_its_segment_is_written_again(place: Place) -> None:
     """What was disowned is moved like all else, stays readable, and is not recovered."""
     journal = await place.open(settings=SMALL)

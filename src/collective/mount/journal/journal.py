@@ -73,6 +73,7 @@ class Journal:
         self._compacting = False
         self._unrecorded: list[int] = []  # settled in memory, said with the next record
         self._held: list[Buffer] = []
+        self._held_rewrites: list[Buffer] = []
         self._executor = ThreadPoolExecutor(THREADS, "journal")
         self._unfinished_blobs = 0  # large data that threads write, or whose record is still to come
         self._sync = SegmentSync(folder, self._in_thread, observer)
@@ -161,6 +162,13 @@ class Journal:
     def hold_flush(self, record: FlushRecord | FillRecord) -> int:
         """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
+
+    def rewrite_operation(self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+        """Replace a file's live operation. It is written with the next record, atomically with all that is rewritten,
+        settled or disowned until then."""
+        payload = self._live.rewritten[seq] = store_id + operation.SerializeToString()
+        self._held_rewrites += records.pack_record(Kind.OPERATION, 0, seq, payload)
+        self._unrecorded = self._unrecorded or [0]  # the settlement is the commit record
 
     def write_held(self) -> None:
         """When this returns, the journal has everything that was held or settled. Raises: Full, Unreachable."""
@@ -311,7 +319,8 @@ class Journal:
                 self.settle([one.seq])
                 return
             flags |= records.UNOWNED
-        self._append(one.kind, flags, one.payload, data_bytes=one.data_bytes, seq=one.seq)
+        payload = self._live.rewritten.get(one.seq, one.payload)
+        self._append(one.kind, flags, payload, data_bytes=one.data_bytes, seq=one.seq)
 
     async def close(self) -> None:
         """Sync and close; what is not settled is recovered by the next one. An empty journal's folder is deleted."""
@@ -356,9 +365,10 @@ class Journal:
     def _write(self, *parts: Buffer) -> None:
         """What is held or settled goes first. When that is lost, changes are sent again without effect."""
         settled = records.pack_settled(self._unrecorded) if self._unrecorded else ()
-        self.space.grown(self._active.append([*self._held, *settled, *parts]))
+        self.space.grown(self._active.append([*self._held, *self._held_rewrites, *settled, *parts]))
         self.pauses.end()
         self._held.clear()
+        self._held_rewrites.clear()
         self._unrecorded.clear()
 
     def _hold(self, kind: Kind, flags: int, payload: bytes) -> int:

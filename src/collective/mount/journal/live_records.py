@@ -3,7 +3,7 @@
 Theory: segments are deleted oldest first, because a settlement counts for records before it. So one content that cannot
 be sent for long would keep everything behind it. Once the journal is beyond half its bound while little of it counts,
 the oldest segment's live records are appended again under their own seqs, the copies made durable, and the segment is
-deleted. A reader of the journal finds a record once or twice, the same each time: the last place counts, and the order
+deleted. A reader of the journal may find a record more than once: the last place counts, and the order
 is that of seqs. Data in a blob becomes data of its record. At most a quarter of the bound is moved for each quarter
 that comes free, so the journal writes each byte twice at most, on average.
 """
@@ -37,6 +37,8 @@ class LiveRecords:
         self._segments = segments
         self._places: dict[int, RecordLocation] = {}
         self._disowned: set[int] = set()
+        self.rewritten: dict[int, bytes] = {}
+        """Payloads that supersede the one at a record's location."""
         self.size_bytes = 0
         """About what it would take to write all of them again."""
 
@@ -70,6 +72,7 @@ class LiveRecords:
         for seq in seqs:
             if (place := self._places.pop(seq, None)) is not None:
                 gone.append(seq)
+                self.rewritten.pop(seq, None)
                 self.size_bytes -= place.size_bytes + RECORD_BYTES
                 self._segments[place.number].live -= 1
                 if place.data_number != place.number:

@@ -17,6 +17,7 @@ from collective.core.observe import Observer
 from collective.mount.journal.records import (
     HEADER_BYTES,
     Kind,
+    OperationRecord,
     Record,
     TruncateRecord,
     WriteRecord,
@@ -47,15 +48,28 @@ class _Scan:
         self.blobs: list[tuple[WriteRecord, Segment, int]] = []  # with where the record starts
         self.boots: set[bytes] = set()
         self.last_seq = 0
+        self._rewrites: dict[int, OperationRecord] = {}  # by position; they count once a settlement follows
 
     def read(self, segment: Segment) -> None:
         """Raises: Corrupt; the segment's `end` is then where the bad record starts."""
+        try:
+            self._read(segment)
+            if self._rewrites:
+                raise Corrupt("operations are rewritten in part")
+        except Corrupt:
+            segment.end = min(self._rewrites, default=segment.end)
+            raise
+
+    def _read(self, segment: Segment) -> None:
         segment.end = SEGMENT_HEAD_BYTES
         for header, payload, begin in segment.scan():
             try:
                 if header.kind == Kind.BOOT:
                     self.boots.add(payload)
                 elif header.kind == Kind.SETTLED:
+                    for one in self._rewrites.values():
+                        self.live[one.seq], self.segment_of[one.seq] = one, segment.number
+                    self._rewrites.clear()
                     for seq in unpack_seqs(payload):
                         self.live.pop(seq, None)
                         self.segment_of.pop(seq, None)
@@ -72,7 +86,9 @@ class _Scan:
                 return  # its data is deleted, so it was settled, even if the process died before it wrote that down
             if record.blob_checksum:
                 self.blobs.append((record, segment, begin))
-        if not (isinstance(record, WriteRecord | TruncateRecord) and record.unowned):
+        if isinstance(record, OperationRecord) and self.live.get(record.seq, record) != record:
+            self._rewrites[begin] = record
+        elif not (isinstance(record, WriteRecord | TruncateRecord) and record.unowned):
             self.live[record.seq] = record
             self.segment_of[record.seq] = segment.number
 
