@@ -241,6 +241,7 @@ async def mounted(
         lambda one: settled.extend(one.seqs),
         lambda _: may_rest,
         lambda ino: None,
+        world.catalog.reader.has_change,
     )
     try:
         mount = Mount(world, journal, dirty, committer, replay, clock, settled)

@@ -193,39 +193,3 @@ def test_the_backlog_shrinks_after_an_outage(small_limits: None) -> None:
     lengths = [length for _, length in copy_tree(Restarting(0), 1500, 0.001)]
     assert max(lengths) == 600
     assert lengths[-1] <= 200
-
-
-@pytest.mark.parametrize("holds", [False, True])
-def test_ties_cost_linear_time_and_end_with_the_upload(holds: bool) -> None:
-    """If the upload holds later changes they end at once, else by the next tick."""
-    committer, scanned, saves = SlowCommitter(0), [], 500
-    upload = QueuedChange([], None)
-
-    def awaited(queue: StoreQueue) -> list[int]:
-        scanned.append(len(queue))
-        return [] if upload.change else [upload.ticket]
-
-    async def work() -> None:
-        queue = StoreQueue(
-            STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *_: None, _awaited_by_ties=awaited
-        )
-        running = asyncio.ensure_future(queue.run())
-        queue.add(upload, Keys((1,)), ready=False, holds=holds)
-        for _ in range(saves):
-            queue.add(emptied := QueuedChange([], None), Keys((1,)))
-            queue.add(rename := QueuedChange([], submit_pb2.StagedOperation()), Keys((1,)))
-            queue.tie(emptied, rename.ticket)
-            await asyncio.sleep(0.05)
-        assert sum(scanned) < 100 * saves
-        queue.pass_contents(60)  # its scan uses up the credit
-        await asyncio.sleep(1)
-        upload.change = submit_pb2.StagedOperation()
-        queue.make_ready(upload)
-        if not holds:
-            queue.pass_contents(60)
-        await asyncio.sleep(1)
-        running.cancel()
-        assert not len(queue)
-
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(work())

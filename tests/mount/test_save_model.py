@@ -1,7 +1,6 @@
 """A program saves files by rename again and again, in virtual time, while nodes and mounts die.
 
-After every commit the library must show a whole saved content under each file's name. About one story in 300,
-beyond these seeds, meets the exception after a crash that docs/protocol/write-queue.md names under "Missing chunks".
+After every commit the library must show a whole saved content under each file's name.
 """
 
 from __future__ import annotations
@@ -9,16 +8,18 @@ from __future__ import annotations
 import asyncio
 import shutil
 from random import Random
+from unittest.mock import patch
 
 import pytest
-from replay_world import Mount, World, mounted
+from replay_world import ROOT, Mount, World, mounted
 from simulation.loop import VirtualLoop
 from support.seeds import seeds
 from test_flush_model import STORIES_PER_SEED, all_settled
 from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_threads
 
 from collective.core.errors import Unreachable
-from collective.wire import submit_pb2
+from collective.mount.writeback import send_queue
+from collective.wire import feed_pb2, submit_pb2
 
 
 class Story:
@@ -35,8 +36,19 @@ class Story:
         self.torn: set[bytes] = set()
         self.lost: set[bytes] = set()
         self.away_until = 0.0
+        self.batch_operations = self.dice.choice([1, 4, send_queue.BATCH_OPERATIONS])
+        self.backs_up_by = self.dice.choice(["", "", "rename", "link"])
 
     async def play(self) -> None:
+        with patch.object(send_queue, "BATCH_OPERATIONS", self.batch_operations):
+            await self.run_mounts()
+
+    @property
+    def expected(self) -> dict[bytes, bytes]:
+        backups = {name + b"~": saved[-2] for name, saved in self.saved.items() if name + b"~" in self.numbers}
+        return backups | {name: saved[-1] for name, saved in self.saved.items()}
+
+    async def run_mounts(self) -> None:
         async with mounted(self.world) as mount:
             self.numbers = {name: await mount.put(name, b"old") for name in self.saved}
             await mount.replay.wait()
@@ -71,9 +83,38 @@ class Story:
         await self.pause()
         self.saved[target].append(data)
         mount.replay.end_rest(self.world.ino(number))
-        mount.rename(number, name, target, replaced)
-        mount.replay.removed(self.world.ino(replaced), is_open=False)
-        await self.pause()
+        if self.backs_up_by:
+            self.back_up(mount, target, replaced)
+        mount.rename(number, name, target, 0 if self.backs_up_by == "rename" else replaced)
+        if self.dice.random() < 0.2:
+            mount.set_mtime(number, 1)
+        if self.backs_up_by:
+            await self.pause()
+        else:
+            mount.replay.removed(self.world.ino(replaced), is_open=self.dice.random() < 0.2)
+            await self.pause()
+            mount.replay.released(self.world.ino(replaced))
+
+    def back_up(self, mount: Mount, name: bytes, number: int) -> None:
+        backup = name + b"~"
+        older, self.numbers[backup] = self.numbers.get(backup, 0), number
+        if self.backs_up_by == "rename":
+            mount.rename(number, name, backup, older)
+        elif older:
+            mount.unlink(older, backup)
+        if older:
+            mount.replay.removed(self.world.ino(older), is_open=False)
+        if self.backs_up_by == "link":
+            operation = mount.operation()
+            operation.link.CopyFrom(feed_pb2.Link(inode=number, parent=ROOT, name=backup))
+            mount.replay.change(self.world.store_id, operation)
+
+    def look(self) -> None:
+        shown = self.world.listing()
+        for name, saved in self.saved.items():
+            self.torn.update(one for one in (name, name + b"~") if one in shown and shown[one] not in saved)
+            if name not in shown and self.backs_up_by != "rename":
+                self.torn.add(name)
 
     def blank_if_discarded(self, change: submit_pb2.StagedOperation) -> bool:
         if change.content_discarded:
@@ -85,7 +126,7 @@ class Story:
 
     async def lag_or_fail(self, place: str) -> None:
         if place == "submitted":
-            self.torn.update(name for name, saved in self.saved.items() if self.world.read(name) not in saved)
+            self.look()
         await asyncio.sleep(self.dice.random() * self.lag_seconds)
         now = asyncio.get_running_loop().time()
         if place == "submit" and self.dice.random() < 0.2:
@@ -97,6 +138,23 @@ class Story:
             raise Unreachable("the node is away")
 
 
+def test_saves_in_an_outage_take_few_batches_and_do_not_pile_up(world: World) -> None:
+    async def save_repeatedly() -> None:
+        async with mounted(world) as mount:
+            mount.committer.upload_failure = Unreachable("the node is away")
+            replaced = await mount.put(b"text", b"old")
+            for _ in range(100):
+                mount.rename(new := await mount.put(b"new", bytes(5000)), b"new", b"text", replaced)
+                mount.replay.removed(world.ino(replaced), is_open=False)
+                replaced = new
+                await asyncio.sleep(0.1)
+            assert len(mount.committer.batches) < 40
+            assert mount.journal.unsettled_count < 30
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(save_repeatedly())
+
+
 @pytest.mark.parametrize("seed", seeds(2, 25))
 def test_a_file_that_is_saved_by_rename_is_always_whole(world: World, seed: int) -> None:
     for number in range(seed * STORIES_PER_SEED, (seed + 1) * STORIES_PER_SEED):
@@ -104,6 +162,6 @@ def test_a_file_that_is_saved_by_rename_is_always_whole(world: World, seed: int)
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             runner.run(story.play())
         assert not story.torn, f"story {number}"
-        assert world.listing() == {name: saved[-1] for name, saved in story.saved.items()}
+        assert world.listing() == story.expected
         assert {one.outcome for one in world.outcomes} == {submit_pb2.APPLIED}
         world.clear()

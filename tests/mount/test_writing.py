@@ -1797,6 +1797,28 @@ async def test_files_that_are_saved_by_rename_side_by_side_are_never_empty(
     assert not mount.writing.journal.unsettled_count
 
 
+async def test_a_file_stays_replaced_here_while_others_still_see_it(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The saves that replaced it are discarded and settled, and the last one waits for its upload."""
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    mount = await home.mount()
+    old = await create(mount, top(mount), b"text", b"old")
+    await mount.settled()
+    await mount.files.open(old.ino, os.O_RDONLY)
+    async with held_uploads(mount):
+        for _ in range(3):
+            await create(mount, top(mount), b"tmp", LOG)
+            await mount.files.rename((top(mount), b"tmp"), (top(mount), b"text"), 0)
+        mount.writing.write_back.drop_removed()
+        await until(lambda: len(mount.writing.unsent(10)) == 2)
+        assert stored(home, mount) == {b"text": b"old", b"tmp": b""}
+        assert mount.writing.view.get(old.ino).link_count == 0
+    await mount.settled()
+    assert stored(home, mount) == {b"text": LOG}
+    assert not len(mount.writing.view.overlay)
+
+
 async def test_a_file_that_an_index_names_is_complete_until_its_removal_arrives(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ class Writer:
             view.settled,
             view.may_rest,
             view.journal_of,
+            library.has_change,
         )
         view.on_found_by_name = self.write_back.found_by_name
         self._rules = StoreRules(library, view, dirty, author.domain, clock)

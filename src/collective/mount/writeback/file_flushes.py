@@ -31,7 +31,7 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
-from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
+from collective.mount.writeback.send_queue import IsCommitted, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
@@ -72,6 +72,7 @@ class FileFlusher:
         clock: Clock,
         observer: Observer,
         queue_of: Callable[[bytes], StoreQueue],
+        is_committed: IsCommitted,
     ) -> None:
         self._journal = journal
         self._dirty = dirty
@@ -80,6 +81,7 @@ class FileFlusher:
         self._clock = clock
         self._observer = observer
         self._queue_of = queue_of
+        self._is_committed = is_committed
         self._under_way: dict[int, Flush] = {}  # by ino
         self._journalled: dict[QueuedChange, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None
@@ -193,7 +195,6 @@ class FileFlusher:
 
     def _first_not_stalled(self, queue: StoreQueue, late_upto: int) -> int:
         tickets: list[int] = []
-        late_upto = queue.schedule.last_tied_to(late_upto)
         for ino, flush in self._under_way.items():
             if flush.queue is not queue or not flush.is_awaited:
                 continue
@@ -217,9 +218,12 @@ class FileFlusher:
         return any(flush.queue is queue and flush.is_awaited for flush in flushes)
 
     def drop(self, file: DirtyFile) -> list[int]:
-        """Cancel the file's flushes that are still to be uploaded. Returns its `records_of`."""
+        """Cancel the file's flushes that are still to be uploaded. Disowns and returns its `records_of`."""
         records = self.records_of(file)
         self._forget_failure(file)
+        self._journal.disown(records)
+        if awaited := [one for one in self.flushes_of(file.ino) if one.is_awaited]:
+            self._cancel_names(awaited[0].queue, file.ino, awaited[0].item)
         if (flush := self._under_way.get(file.ino)) is not None:
             flush.drop_following()
             if flush.is_awaited or flush.item.refusal is not None:
@@ -228,6 +232,14 @@ class FileFlusher:
                 flush.cancel_upload()
                 flush.drop()
         return records
+
+    def _cancel_names(self, queue: StoreQueue, ino: int, content: QueuedChange) -> None:
+        """The content is discarded, so nothing that is queued after it may give its file a name."""
+        for item in queue.cancel_names(ino & NUMBER_MASK, content, self._is_committed):
+            if item.change is None:
+                self._journal.settle([item.operation_seq])
+            else:
+                self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation)
 
     def records_of(self, file: DirtyFile) -> list[int]:
         """The file's journal records, except those that its create would be sent again from."""
@@ -248,6 +260,9 @@ class FileFlusher:
         if _has_unsent(file, last=flush.last):
             flush.frozen = file.freeze(growing=flush.growing, provisional=not flush.last and bool(file.writers))
         if flush.frozen is None:
+            if file.unowned:
+                self._journal.disown(self.records_of(file))
+                self._cancel_names(flush.queue, file.ino, flush.item)
             flush.drop()  # it passes through, with nothing to send
             return
         flush.is_stored = not file.records
@@ -314,6 +329,8 @@ class FileFlusher:
             if flush is None:
                 if item.refusal is None:
                     seqs += item.seqs
+                    if item.operation_seq and item.operation_seq not in item.seqs:
+                        self._journal.settle([item.operation_seq])
                 else:
                     queue.leave(item, item.refusal)
             elif item.refusal is None:
@@ -407,6 +424,12 @@ class FileFlusher:
         flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
         for flush in flushes:
             self._withdraw(flush)
+        for item in lost:
+            if item.change is not None:  # its file is removed, and the removal may expect this content
+                item.change.content_discarded = True
+                if (orphan := self._journalled.get(item)) is not None:
+                    self._journal.disown(self.records_of(orphan.file))
+                self._cancel_names(queue, item.operation.set_content.inode, item)
         queue.hold_again([flush.item for flush in flushes if not (flush.growing or flush.refusals)])
         for flush in flushes:
             flush.refusals += 1
@@ -421,32 +444,7 @@ class FileFlusher:
         del self._journalled[item]
         flush.queue.put_back(item)
         self._journal.settle(item.seqs)
-        item.change, item.seqs, item.submissions = None, [], 0
-
-    def awaited_by_ties(self, queue: StoreQueue) -> list[int]:
-        """The tickets of the contents that tied changes can wait for. That would never end for one that follows a
-        content which waits for a tied change itself, as under a temporary name that is used again."""
-        behind_ties = queue.schedule.blocked_by(queue.schedule.tied)
-        tickets: list[int] = []
-        for flush in [flush for flush in self._under_way.values() if flush.queue is queue]:
-            is_cycle = flush.item.ticket in behind_ties and not self._skip_to_following(flush)
-            flushes = [flush] if is_cycle else self.flushes_of(flush.file.ino)
-            tickets += [one.item.ticket for one in flushes if one.is_awaited]
-        return tickets
-
-    def _skip_to_following(self, flush: Flush) -> bool:
-        """Drop an unsent content for the file's next one; whether that was possible."""
-        if flush.following is None or flush.is_in_create or flush.item.submissions:
-            return False
-        if flush.queue.is_named_between(flush.file.ino & NUMBER_MASK, flush.item, flush.following.item):
-            return False
-        if not flush.is_awaited:
-            self._withdraw(flush)
-        flush.cancel_upload()
-        flush.queue.make_ready(flush.item)
-        del self._under_way[flush.file.ino]
-        self._begin(flush.following)
-        return True
+        item.change, item.seqs = None, []
 
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
         """The content stays under way: reported at fsync, sent by the next mount."""

@@ -18,11 +18,7 @@ from collective.wire import feed_pb2
 @dataclass(eq=False, slots=True)
 class Flush:
     """One content of one file. `growing`: leave the chunk that is being written; `last`: the file was closed. When a
-    create takes it along, `item` is the create's.
-
-    A replaced file whose upload is dropped has nothing to send any more. Its place in the queue is kept all
-    the same until the replacing rename can go in one batch with it, else others would see an empty file meanwhile.
-    """
+    create takes it along, `item` is the create's."""
 
     file: DirtyFile
     queue: StoreQueue
@@ -38,7 +34,6 @@ class Flush:
     refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
-    rename_ticket: int = 0  # of the rename that replaces its file
 
     @property
     def is_awaited(self) -> bool:
@@ -106,8 +101,6 @@ class Flush:
     def drop(self) -> None:
         """The content is not wanted any more."""
         self.dropped = True
-        if self.rename_ticket:
-            self.queue.tie(self.item, self.rename_ticket)
         self.queue.make_ready(self.item)
 
 

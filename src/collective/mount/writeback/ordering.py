@@ -21,7 +21,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
@@ -113,7 +113,6 @@ class Schedule:
         self._holding: OrderedDict[int, None] = OrderedDict()  # not ready, and nothing passes them
         self._held_from = math.inf
         self._held: list[int] = []  # a heap: takeable but for that
-        self._tied: dict[int, int] = {}  # see `tie`
         self.last = 0
         """The newest ticket."""
         self.last_holding = 0
@@ -240,42 +239,6 @@ class Schedule:
             self.put_back(ticket)
             self._release(ticket)
 
-    @property
-    def tied(self) -> Collection[int]:
-        return self._tied.keys()
-
-    def tie(self, ticket: int, later: int) -> None:
-        """An operation is put back until `untie` finds that a later one can be taken with it."""
-        if ticket not in self._tied:
-            self.put_back(ticket)
-        self._tied[ticket] = max(later, self._tied.get(ticket, 0))
-
-    def untie(self, awaited: Iterable[int]) -> None:
-        """Release the tied operations whose later ones are not held, and wait for none of the `awaited`."""
-        blocked = self.blocked_by([*awaited, *(ticket for ticket in self._entries if ticket > self._held_from)])
-        for ticket in [ticket for ticket, later in self._tied.items() if later not in blocked]:
-            del self._tied[ticket]
-            self._release(ticket)
-
-    def last_tied_to(self, upto: int) -> int:
-        """The last ticket that the operations up to this one may wait for."""
-        for ticket, later in sorted(self._tied.items()):
-            if ticket <= upto:
-                upto = max(upto, later)
-        return upto
-
-    def blocked_by(self, tickets: Iterable[int]) -> set[int]:
-        """These unfinished operations, and all that wait for one of them through keys or ties."""
-        tied_to: dict[int, list[int]] = {}
-        for ticket, later in self._tied.items():
-            tied_to.setdefault(later, []).append(ticket)
-        blocked, found = set[int](), list(tickets)
-        for ticket in found:
-            if ticket not in blocked:
-                blocked.add(ticket)
-                found += [*self._entries[ticket].followers, *tied_to.get(ticket, ())]
-        return blocked
-
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""
         for ticket in tickets:
@@ -316,7 +279,11 @@ class Schedule:
 
     def first_independent(self, tickets: Iterable[int]) -> int:
         """The first unfinished operation that is none of these and depends on none; else the next ticket."""
-        blocked = self.blocked_by(tickets)
+        blocked, found = set[int](), list(tickets)
+        for ticket in found:
+            if ticket not in blocked:
+                blocked.add(ticket)
+                found += self._entries[ticket].followers
         return next((ticket for ticket in self._entries if ticket not in blocked), self.last + 1)
 
     def _release(self, ticket: int) -> None:

@@ -36,7 +36,13 @@ from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import take_up
-from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
+from collective.mount.writeback.send_queue import (
+    BACKLOG_OPERATIONS,
+    HOLD_SECONDS,
+    IsCommitted,
+    QueuedChange,
+    StoreQueue,
+)
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
@@ -52,7 +58,7 @@ UPLOAD_SECONDS = 5.0
 restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
 REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 20.0, MIB
 """How long the upload of a file goes on after it is replaced or removed. Without its content others find it empty
-wherever a batch or a call to the owner ends before the removal. Shorter than a write waits for room in the journal."""
+under its first name, or miss a save by rename (cancellation). Shorter than a write waits for room in the journal."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
@@ -75,13 +81,14 @@ class WriteBack:
     _on_settled: Callable[[Settled], None]  # gets what the home's own database shows from now on
     _may_rest: Callable[[bytes], bool]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
+    _is_committed: IsCommitted  # whether the home's database has an operation
 
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
         uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
         self._contents = FileFlusher(
-            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue
+            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, self._is_committed
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
@@ -169,10 +176,6 @@ class WriteBack:
 
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
-        if operation.rename.replaced_inode and not operation.rename.flags:
-            replaced = self.dirty.find(store_id, operation.rename.replaced_inode)
-            for flush in self._contents.flushes_of(replaced.ino) if replaced is not None else ():
-                flush.rename_ticket = flush.queue.schedule.last
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -354,8 +357,12 @@ class WriteBack:
             self.discard(file)
 
     def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], object]) -> None:
-        """At once, or later if the upload under way is needed. The next mount does not resume that upload."""
-        self.journal.disown(self._contents.records_of(file))
+        """At once, or later if the upload under way is needed. The next mount resumes that upload only if a rename
+        or link is queued, which would show the file without its content."""
+        number = file.ino & NUMBER_MASK
+        operations = self._queue(file.store_id).operations_on(number)
+        if not any(number in (one.rename.inode, one.link.inode) for one in operations):
+            self.journal.disown(self._contents.records_of(file))
         flushes = self._contents.flushes_of(file.ino)
         if flushes and flushes[-1].is_needed and file.is_marked and not file.writers and self._may_finish(file):
             seconds = REMOVED_SECONDS if file.size_bytes > SMALL_BYTES else REMOVED_SMALL_SECONDS
@@ -372,7 +379,9 @@ class WriteBack:
         flushes = self._contents.flushes_of(file.ino)
         if not flushes or file.ino in self._contents.waiting or self.dirty.need.is_scarce():
             return False
-        return bool(flushes[-1].rename_ticket) or flushes[-1].queue.schedule.holds(flushes[-1].item.ticket)
+        queue, number = flushes[-1].queue, file.ino & NUMBER_MASK
+        is_replaced = any(one.rename.replaced_inode == number for one in queue.operations_on(number))
+        return is_replaced or queue.schedule.holds(flushes[-1].item.ticket)
 
     def drop_removed(self, full_store_id: bytes = b"") -> None:
         """End the uploads of removed files that may not go on, and all those in a DataStore that is at its quota."""
@@ -625,7 +634,6 @@ class WriteBack:
                 self._answered,
                 self._needs_room,
                 self._contents.upload_again,
-                self._contents.awaited_by_ties,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

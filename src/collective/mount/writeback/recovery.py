@@ -54,7 +54,6 @@ def take_up(
     for flush in flushes:
         queue, file = queue_of(flush.store_id), files.get(flush.ino)
         item = QueuedChange([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.change)
-        item.submissions = 1
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
             resumed = Flush(file, queue, item, flush.place, growing=False, last=flush.last, frozen=file.frozen)
@@ -67,8 +66,6 @@ def take_up(
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
-    for store_id in {record.store_id for record in operations}:
-        queue_of(store_id).join_saves()
     return operations
 
 

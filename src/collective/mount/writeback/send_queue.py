@@ -20,10 +20,6 @@ Only an answer settles an operation; after any error of the call as a whole the 
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
 mount tries it again. A content that is refused because its chunks are on no node that answers keeps its place instead,
 and is uploaded again. After its first refusal it holds later changes as before.
-
-The content of a file that a queued rename replaces may be gone. What would show that file is *tied* to the rename: it
-waits until both can go together. Finding that out scans the queue, so a long queue is scanned only once enough events
-or ticks have earned the credit for it. Otherwise saves would take quadratic time while the nodes are away.
 """
 
 from __future__ import annotations
@@ -32,6 +28,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, MissingChunks, Refused, Unreachable
@@ -40,6 +37,7 @@ from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
+from collective.mount.writeback.cancellation import cancel_names, without_effect
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
 
@@ -54,13 +52,13 @@ LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after th
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
-EVENT_CREDIT, TICK_CREDIT = 64, 4096  # in changes scanned, at 1 µs each; the longest queue waits six ticks
 THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
 FULL_SECONDS = 25.0  # as for room in the journal
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 SURPRISES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
 FOR_GOOD = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and met again
+IsCommitted = Callable[[feed_pb2.OperationId], bool]
 
 
 @dataclass(eq=False, slots=True)
@@ -75,9 +73,14 @@ class QueuedChange:
     takes_content: bool = False  # a create that no batch has: the file's content may go with it
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
-    submissions: int = 0  # calls that may have committed it
+    operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
+
+    @property
+    def operation(self) -> feed_pb2.TreeOperation:
+        assert self.change is not None
+        return self.change.operation
 
 
 @dataclass(eq=False)
@@ -85,20 +88,19 @@ class StoreQueue:
     """One DataStore's queue. The journal is synced before anything is sent: after a power cut a journal that is older
     than the library would send contents in conflict with their own successors."""
 
-    _store_id: bytes
+    store_id: bytes
     _committer: Committer
     _observer: Observer
     _sync_journal: Callable[[], Awaitable[None]]  # raises Full, Unreachable
     _answered: Callable[[StoreQueue, list[QueuedChange]], None]  # gets each batch once all of it is answered
     _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
-    _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: (
-        None
-    )  # puts back what it can upload
-    _awaited_by_ties: Callable[[StoreQueue], list[int]] = lambda queue: []  # tickets of contents not yet uploaded
+    # puts back the contents that it can upload, and marks the others as discarded
+    _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: None
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
         self._items: dict[int, QueuedChange] = {}  # by ticket
+        self._by_inode: dict[int, set[QueuedChange]] = {}  # see `operations_on`
         self.creates: dict[int, QueuedChange] = {}  # of files that the library does not have, by inode number
         self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
         self.failure: CollectiveError | None = None  # of the last attempt to send
@@ -107,8 +109,6 @@ class StoreQueue:
         # when the next batch goes
         self._takeable = asyncio.Event()
         self._takeable_since = 0.0
-        self._may_untie = False
-        self._scan_credit = 0
         self._hurry = asyncio.Event()
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self._last_removal = 0  # its ticket
@@ -144,7 +144,10 @@ class StoreQueue:
         self, seq: int, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
     ) -> QueuedChange:
         """As `add`, of the journal's record `seq`."""
-        item = QueuedChange([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
+        item = QueuedChange(
+            [seq], submit_pb2.StagedOperation(operation=operation, promised=promised), operation_seq=seq
+        )
+        self._index(item)
         self.add(item, keys_of(operation, of_directory=of_directory))
         if operation.HasField("unlink") or operation.rename.replaced_inode:
             self._last_removal = item.ticket
@@ -153,36 +156,58 @@ class StoreQueue:
     def let_pass(self, item: QueuedChange) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
         self.schedule.let_pass(item.ticket)
-        self._notify_sender(scan_credit=EVENT_CREDIT)
+        self._notify_sender()
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
-        self._notify_sender(scan_credit=TICK_CREDIT)
+        self._notify_sender()
 
     def make_ready(self, item: QueuedChange) -> None:
         """`item.change` is what it shall be."""
-        ends_hold = item.ticket == self.schedule.first_holding  # what it held must not overtake a tied change
         self.schedule.make_ready(item.ticket)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
-        self._notify_sender(scan_credit=len(self) if ends_hold else EVENT_CREDIT)
+        self._notify_sender()
 
-    def tie(self, item: QueuedChange, rename_ticket: int) -> None:
-        """It waits until the rename can go with it."""
-        self.schedule.tie(item.ticket, rename_ticket)
-        self._notify_sender(scan_credit=EVENT_CREDIT)
+    def operations_on(self, number: int) -> Iterator[feed_pb2.TreeOperation]:
+        """The queued changes of an inode's names and attributes, without its create."""
+        return (item.operation for item in self._by_inode.get(number, ()))
 
-    def join_saves(self) -> None:
-        """Tie each file's first rename to the one that replaces the file. Not while a call is under way."""
-        first: dict[int, QueuedChange] = {}  # by inode number
-        for item in self._items.values():
-            if item.change is not None and (rename := item.change.operation.rename).inode:
-                if rename.replaced_inode in first and not rename.flags:
-                    self.tie(first[rename.replaced_inode], item.ticket)
-                first.setdefault(rename.inode, item)
+    def cancel_names(self, number: int, content: QueuedChange, is_committed: IsCommitted) -> list[QueuedChange]:
+        """Rewrite what follows a discarded content that is not committed (cancellation). Returns what changed.
+
+        A replaced file stays in the library for longer then. The seq that hides it from this mount's programs moves to
+        the operation that removes it.
+        """
+        later = (item for item in self._by_inode.get(number, ()) if item.ticket > content.ticket)
+        # recovery may place a content before a rename that overtook it while the file was open
+        items = sorted((item for item in later if not is_committed(item.operation.id)), key=attrgetter("ticket"))
+        rewrites = cancel_names(number, [item.operation for item in items])
+        for position, (operation, giver) in reversed(rewrites.items()):
+            item = items[position]
+            self._unindex(item)
+            is_promised = item.change is not None and item.change.promised
+            sent = without_effect(item.operation) if is_promised else operation
+            item.change = None if sent is None else submit_pb2.StagedOperation(operation=sent)
+            self._index(item)
+            if giver is not None:
+                item.seqs.append(items[giver].seqs.pop())
+            if item.ticket == self._last_removal and operation is not None and operation.HasField("rename"):
+                self._last_removal = 0  # its own upload is likely stalled too, and each save would take a batch
+        return [items[position] for position in rewrites]
+
+    def _index(self, item: QueuedChange) -> None:
+        for number in _inodes_of(item):
+            self._by_inode.setdefault(number, set()).add(item)
+
+    def _unindex(self, item: QueuedChange) -> None:
+        for number in _inodes_of(item):
+            self._by_inode[number].remove(item)
+            if not self._by_inode[number]:
+                del self._by_inode[number]
 
     def put_back(self, item: QueuedChange) -> None:
         """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
@@ -193,12 +218,6 @@ class StoreQueue:
         """Contents that were put back hold what was added after them. Only from `upload_again`."""
         self.schedule.hold_again([item.ticket for item in items])
         self._notify_sender()
-
-    def is_named_between(self, number: int, first: QueuedChange, last: QueuedChange) -> bool:
-        """Whether a rename or link of the inode is queued between the two."""
-        items = map(self._items.get, range(first.ticket, last.ticket))
-        operations = (item.change.operation for item in items if item is not None and item.change is not None)
-        return any(number in (one.rename.inode, one.rename.replaced_inode, one.link.inode) for one in operations)
 
     def create_of(self, number: int) -> QueuedChange | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
@@ -211,11 +230,8 @@ class StoreQueue:
         changes = (change and change.operation.WhichOneof("change") for change in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
-    def _notify_sender(self, *, scan_credit: int = 0) -> None:
-        if self.schedule.tied:
-            self._scan_credit += scan_credit
-            self._may_untie |= self._scan_credit >= len(self)
-        if not (count := self.schedule.takeable_count) and not self._may_untie:
+    def _notify_sender(self) -> None:
+        if not (count := self.schedule.takeable_count):
             self._takeable.clear()
             return
         if not self._takeable.is_set():
@@ -286,15 +302,10 @@ class StoreQueue:
         while True:
             await self._takeable.wait()
             await self._gather(max(QUIET_SECONDS, took_seconds))
-            if self._may_untie:
-                self.schedule.untie(self._awaited_by_ties(self))
-                self._may_untie, self._scan_credit = False, 0
             self._hurry.clear()
             self._takeable.clear()
             batch = self._take()
             self._notify_sender()
-            if not batch:
-                continue
             if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
@@ -311,8 +322,6 @@ class StoreQueue:
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
             await is_set_within(self._hurry, min(quiet_seconds, left))
-        if not self.schedule.takeable_count:  # only ties are to be checked
-            return
         lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
@@ -337,20 +346,14 @@ class StoreQueue:
         outcomes: dict[QueuedChange, submit_pb2.OperationOutcome] = {}
 
         async def submit(part: Sequence[QueuedChange]) -> CollectiveError | None:
-            while items := [item for item in part if self.schedule.is_taken(item.ticket)]:
+            while items := [item for item in part if item.change is not None and self.schedule.is_taken(item.ticket)]:
                 answer = await self._submit(items)
                 if not isinstance(answer, CollectiveError):
                     outcomes.update(zip(items, answer, strict=True))
                     break
                 if not (isinstance(answer, Conflict) and (lost := _lost_contents(items, answer))):
                     return answer
-                for item in items[items.index(lost[0]) :]:  # those before it may have gone in an earlier portion
-                    item.submissions -= 1
                 self._upload_again(self, lost)
-                self.join_saves()
-                for item in lost:
-                    if item.change is not None:  # its file is removed, and the removal may expect this content
-                        item.change.content_discarded = True
             return None
 
         sent = [item for item in batch if item.change is not None]
@@ -362,6 +365,7 @@ class StoreQueue:
         for item in batch:
             item.refusal = refusals.get(item)
             del self._items[item.ticket]
+            self._unindex(item)
         self.schedule.finish([item.ticket for item in batch])
         # a raised limit falls half as fast as the queue, so writers go on meanwhile
         lowered = min(self._throttle_length - len(batch) // 2, len(self) + BACKLOG_OPERATIONS)
@@ -374,11 +378,9 @@ class StoreQueue:
         operations = [item.change for item in items if item.change is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
-            for item in items:
-                item.submissions += 1
             try:
                 await self._sync_journal()
-                outcomes = await self._committer.submit(self._store_id, operations, compare_and_set=False)
+                outcomes = await self._committer.submit(self.store_id, operations, compare_and_set=False)
             except FOR_GOOD as error:
                 return error.bare()
             except CollectiveError as error:
@@ -392,23 +394,33 @@ class StoreQueue:
 
     def leave(self, item: QueuedChange, error: CollectiveError) -> None:
         """No home takes it."""
-        assert item.change is not None
-        change = item.change.operation.WhichOneof("change")
+        change = item.operation.WhichOneof("change")
         self._observer.error("replay.left", change=change, reason=error.message)
-        self.left.append((item.change.operation, error))
+        self.left.append((item.operation, error))
 
     def _note_outcome(self, item: QueuedChange, outcome: submit_pb2.OperationOutcome) -> None:
-        assert item.change is not None
-        self.creates.pop(item.change.operation.create.inode, None)
+        self.creates.pop(item.operation.create.inode, None)
         if outcome.outcome in SURPRISES:
             item.is_surprise = True
-            name, change = submit_pb2.Outcome.Name(outcome.outcome), item.change.operation.WhichOneof("change")
+            name, change = submit_pb2.Outcome.Name(outcome.outcome), item.operation.WhichOneof("change")
             self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:
         """All that wait in `finished` or `throttle` check again."""
         self._woken.set()
         self._woken.clear()
+
+
+def _inodes_of(item: QueuedChange) -> set[int]:
+    if item.change is None or not item.operation_seq:
+        return set()
+    operation = item.change.operation
+    match operation.WhichOneof("change"):
+        case "rename":
+            return {operation.rename.inode, operation.rename.replaced_inode} - {0}
+        case "link" | "unlink" | "set_attributes" | "set_xattr" as kind:
+            return {getattr(operation, kind).inode}
+    return set()
 
 
 def _lost_contents(items: list[QueuedChange], error: Conflict) -> list[QueuedChange]:

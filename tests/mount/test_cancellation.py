@@ -1,0 +1,83 @@
+"""A file whose content is discarded gets no further name, and the tree ends as the program left it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+from replay_world import ROOT, Mount, World, mounted, submitted, until
+
+from collective.core.errors import Unreachable
+from collective.mount.writeback.flush import expect_content
+from collective.wire import feed_pb2, submit_pb2
+
+LARGE = b"x" * 10_000
+
+
+@pytest.fixture
+async def mount(world: World) -> AsyncIterator[Mount]:
+    """Its node is away."""
+    async with mounted(world) as mount:
+        mount.committer.upload_failure = Unreachable("the node is away")
+        yield mount
+
+
+def link(mount: Mount, number: int, name: bytes, *, promised: bool = False) -> feed_pb2.OperationId:
+    operation = mount.operation()
+    operation.link.CopyFrom(feed_pb2.Link(inode=number, parent=ROOT, name=name))
+    mount.replay.change(mount.world.store_id, operation, promised=promised)
+    return operation.id
+
+
+async def discard(mount: Mount, number: int) -> None:
+    mount.replay.removed(mount.world.ino(number), is_open=False, cancels_upload=True)
+    await mount.replay.wait()
+    assert not mount.journal.unsettled_count
+
+
+async def test_a_save_is_undone_from_a_hard_link(world: World, mount: Mount) -> None:
+    old = await mount.put(b"text", b"old")
+    link(mount, old, b"backup")
+    mount.rename(new := await mount.put(b"tmp", LARGE), b"tmp", b"text", old)
+    mount.rename(old, b"backup", b"text", new)
+    await discard(mount, new)
+    assert world.listing() == {b"text": b"old"}
+
+
+async def test_the_id_of_a_reserved_link_reaches_the_owner(world: World, mount: Mount) -> None:
+    new = await mount.put(b"tmp", LARGE)
+    reserved = link(mount, new, b"text", promised=True)
+    mount.unlink(new, b"tmp")
+    mount.unlink(new, b"text")
+    await discard(mount, new)
+    assert world.catalog.reader.has_change(reserved)
+    assert {one.outcome for one in world.outcomes} == {submit_pb2.APPLIED}
+
+
+async def test_the_next_save_expects_what_the_cancelled_one_did(world: World, mount: Mount) -> None:
+    old = await mount.put(b"text", b"old")
+    await mount.replay.wait()
+    first, operation = await mount.put(b"tmp", LARGE), mount.operation()
+    names = {"from_parent": ROOT, "from_name": b"tmp", "to_parent": ROOT, "to_name": b"text"}
+    operation.rename.CopyFrom(feed_pb2.Rename(inode=first, replaced_inode=old, **names))
+    expect_content(operation, old, feed_pb2.Content(inline=b"old"))
+    mount.replay.change(world.store_id, operation)
+    mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
+    world.write(old, b"another's")
+    await discard(mount, first)
+    assert set(world.listing().values()) == {b"another's", b"second"}
+
+
+async def test_a_rename_that_a_dead_mount_committed_is_not_cancelled(world: World, mount: Mount) -> None:
+    """It went before the content, since the file was open."""
+    old = await mount.put(b"text", b"old")
+    mount.opened(first := mount.create(b"tmp"))
+    await submitted(mount.replay)
+    await mount.write(first, 0, LARGE)
+    mount.rename(first, b"tmp", b"text", old)
+    journals = world.killed()
+    await until(lambda: b"tmp" not in world.listing())
+    async with mounted(world, mount.committer, journals) as again:
+        again.rename(await again.put(b"tmp", b"second"), b"tmp", b"text", first)
+        await discard(again, first)
+    assert world.listing() == {b"text": b"second"}
