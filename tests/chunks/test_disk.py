@@ -64,6 +64,16 @@ async def test_unfinished_writes_are_cleared_and_foreign_files_are_left_and_not_
     await store.close()
 
 
+async def test_what_an_indexer_leaves_is_no_obstacle_and_no_broken_chunk(tmp_path: Path) -> None:
+    await ChunkStore.open(tmp_path, capacity_bytes=1).close()
+    for folder in ("tmp", "quarantine", "heads", "chunks/ab"):
+        (tmp_path / folder / "@eaDir").mkdir()
+        (tmp_path / folder / ".DS_Store").touch()
+    store = ChunkStore.open(tmp_path, capacity_bytes=1)
+    assert (store.status().quarantined_count, store.status().chunk_count, store.heads.all()) == (0, 0, {})
+    await store.close()
+
+
 async def test_names_found_at_opening_are_synced_before_they_are_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -180,6 +180,8 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
     cache, room, chance = ReadCache(tmp_path, lambda: clock), CacheRoom(tmp_path, limit), random.Random(3)
     monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 0)
     monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
+    (indexed := tmp_path / "new" / "00" / "@eaDir").mkdir(parents=True)
+    os.utime(indexed, (0, 0))  # the first to be evicted, were it a file
     for _ in range(60):
         clock += 1
         sample = Sample(chance, 200_000)

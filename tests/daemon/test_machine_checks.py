@@ -18,6 +18,7 @@ def test_certificates_are_not_all_valid_when_one_is_broken(tmp_path: Path) -> No
     def states() -> list[str]:
         return [check.state for check in check_machine(home, [], time.time()) if check.subject == "certificates"]
 
+    (home.identity / "._client.crt").write_text("attributes that a Mac keeps")
     assert states() == ["ok"]
     (home.identity / "client.crt").write_text("cut off")
     assert states() == ["error"]

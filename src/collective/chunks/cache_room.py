@@ -121,7 +121,7 @@ class CacheRoom:
         for area in (NEW, KEPT, EDGES, PAGES):
             for folder in range(256):
                 with suppress(FileNotFoundError), os.scandir(self._folder / area / f"{folder:02x}") as entries:
-                    for entry in entries:
+                    for entry in filter(os.DirEntry.is_file, entries):  # not the folders of a NAS indexer
                         with suppress(FileNotFoundError):
                             facts = entry.stat(follow_symlinks=False)
                             yield CachedFile(area, facts.st_mtime, facts.st_blocks * BLOCK_BYTES, entry.path)

@@ -117,7 +117,8 @@ class Disk:
             if self.is_local or error.errno != errno.ENOSPC:  # a full pool is still read
                 raise
         for left in self.temporary.glob("*"):
-            left.unlink()
+            if not left.is_dir():  # the indexer of a NAS makes folders everywhere
+                left.unlink()
         self._ctimes = {folder: self._ctime(folder) for folder in self._ctimes}  # the store lists them all next
         # A process killed between rename and folder sync leaves names that are here now and may be gone after a
         # power loss. From here on they are reported as stored, so they are made durable first.

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 import secrets
 import time
 from pathlib import Path
@@ -24,6 +25,7 @@ from collective.core.pools import paths_on_branches
 
 REASONS = "reasons.jsonl"
 RETRY_SECONDS = 2.0  # a node that stops waits for the retry
+_CHUNK_NAME = re.compile("[0-9a-f]{64}-")  # indexers and file managers leave other names in the folder
 
 
 class Quarantine:
@@ -136,7 +138,7 @@ class Quarantine:
         with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
             state = self._added, self._folder.stat().st_ctime_ns
             if state != self._empty_at:  # a listing wakes the disk, if only for the atime
-                if count := sum(name != REASONS for name in os.listdir(self._folder)):
+                if count := sum(bool(_CHUNK_NAME.match(name)) for name in os.listdir(self._folder)):
                     return count
                 self._empty_at = state
         return 0

@@ -99,7 +99,7 @@ def _certificates(home: Home, now: float) -> Iterator[Check]:
     over = {"signing.crt"}  # its dates do not count
     if (home.identity / CURRENT_ROOT).exists():
         over.add(FIRST_ROOT)
-    for path in sorted(home.identity.glob("*.crt")):
+    for path in sorted(home.identity.glob("[!.]*.crt")):  # a Mac keeps attributes in ._NAME
         if path.name in over:
             continue
         try:
