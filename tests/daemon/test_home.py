@@ -213,6 +213,29 @@ async def test_a_disk_that_is_not_there_is_not_written_under(tmp_path: Path) -> 
         await _open_disk(home, replace(settings, storage_path=tmp_path / "other"), KEY)
 
 
+@pytest.mark.parametrize("copy", ["new/disk/disk", "new"])
+async def test_a_copy_that_is_one_folder_off_is_named(tmp_path: Path, copy: str) -> None:
+    """Forgetting the disk would start an empty one beside all the data."""
+    home, settings = HomeFolder(tmp_path), NodeSettings("node-01", "", "", tmp_path / "disk", storage_bytes=1)
+    await (await _open_disk(home, settings, KEY)).close()
+    os.renames(tmp_path / "disk", tmp_path / copy)
+    with pytest.raises(Misconfigured) as refused:
+        await _open_disk(home, replace(settings, storage_path=tmp_path / "new" / "disk"), KEY)
+    assert f"start with --storage-path {tmp_path / copy};" in refused.value.hint
+    await (await _open_disk(home, replace(settings, storage_path=tmp_path / copy), KEY)).close()
+
+
+async def test_swapped_disks_are_told_from_a_missing_one(tmp_path: Path) -> None:
+    home = HomeFolder(tmp_path)
+    first, second = (NodeSettings(name, "", "", tmp_path / name, storage_bytes=1) for name in ("node-01", "node-02"))
+    for settings in (first, second):
+        await (await _open_disk(home, settings, KEY)).close()
+    (tmp_path / "node-01").rename(tmp_path / "away")
+    (tmp_path / "node-02").rename(tmp_path / "node-01")
+    with pytest.raises(Misconfigured, match="another disk of this home"):
+        await _open_disk(home, first, KEY)
+
+
 @pytest.mark.parametrize("left", [b"", bytes(65)])
 async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: bytes

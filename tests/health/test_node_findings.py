@@ -31,6 +31,14 @@ def test_a_disk_without_room_is_told_before_the_first_file() -> None:
     assert "disk" not in mend
 
 
+def test_a_disk_error_comes_with_the_remedy_for_its_cause() -> None:
+    """Chunks that were copied as root need no new disk."""
+    status = lane_pb2.NodeStatusReply(free_bytes=OFFERED, disk_errors=1, last_disk_hint="sudo chown -R")
+    node = NodeRecord(parse_address("node-01@alice.media.collective"), OFFERED, {}, [], [], status=status)
+    (found,) = node_findings([node], {}, "", ("", ""))
+    assert "sudo chown -R" in found.mend
+
+
 def test_a_node_that_cannot_start_says_why() -> None:
     (found,) = node_findings([], {}, "/home/node.log", ("no disk", "mount it"))
     assert (found.message, found.mend) == ("the storage node has not started yet: no disk", "mount it")

@@ -23,7 +23,15 @@ from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
-from collective.daemon.own_disks import folder_id, note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
+from collective.daemon.own_disks import (
+    folder_id,
+    misplaced_disk_hint,
+    note_disk,
+    note_limits,
+    note_owner,
+    noted_disk,
+    refuse_other_owner,
+)
 from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
@@ -227,6 +235,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
                 "a further disk needs a name of its own. At the coordinator: collective enroll token --as node-02",
             ) from error
         mend = f"start with --storage-path {shlex.quote(before)} as before" if moved else error.hint
+        mend = await asyncio.to_thread(misplaced_disk_hint, folder.absolute(), expected or "", ca_key_hash) or mend
         gone = f"rm {shlex.quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error
     if expected is None:

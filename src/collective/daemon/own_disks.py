@@ -39,6 +39,20 @@ def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
         )
 
 
+def misplaced_disk_hint(folder: Path, marker: str, ca_key_hash: bytes) -> str:
+    """The remedy for a folder without the expected marker, "" if nothing shows the cause. Blocks.
+
+    A trailing slash too few or too many makes rsync copy to one level below or above the folder.
+    """
+    with contextlib.suppress(OSError):
+        for place in (folder.parent, *folder.glob("*")):
+            if marker and text_or_empty(place / MARKER).strip() == marker:
+                return f"its data lies one folder off: start with --storage-path {shlex.quote(str(place))}"
+    if text_or_empty(folder / MARKER) and text_or_empty(folder / OWNER).strip() == ca_key_hash.hex():
+        return "this is another disk of this home, swapped or replaced: mount the right one, by its UUID in /etc/fstab"
+    return ""
+
+
 def note_disk(home: HomeFolder, node: str, folder: Path) -> None:
     """Note the folder of a node's chunks. The node works also where the note cannot be written, as on a full disk."""
     if noted_disk(home, node) != str(folder.absolute()):

@@ -111,7 +111,8 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         broken_mend = "look at the disks of the object store; this ends when other homes have sent the chunks again"
     else:
         storage, quarantine = "disk", f"{status.storage_path}/quarantine"
-        errors_mend = "look at dmesg and smartctl -a on its machine; after a repair, start the node again"
+        hint = status.last_disk_hint or "look at dmesg and smartctl -a"
+        errors_mend = f"on its machine: {hint}; after a repair, start the node again"
         broken_mend = f"look at the disk's health (smartctl -a); when all copies are there again, empty {quarantine}"
     if status.disk_errors and not (is_bucket and status.is_read_only):  # else that finding has the same words
         times = format_count(status.disk_errors, "time")
@@ -374,8 +375,9 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
-            "if a disk of a pool is missing, mount it; else put them again from where they came, or remove them; what"
-            " is left of them is still readable",
+            "if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
+            " over with `rsync -a` while the node is stopped; else put them again from where they came, or remove them;"
+            " what is left of them is still readable",
             "files-lost",
         )
 
