@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from collective.chunks import ChunkStore, chunk_file, disk
+from collective.chunks import ChunkStore, EncryptedChunk, chunk_file, disk
 from collective.chunks.chunk_file import SLEEPS, BriefWait, Descriptors
 from collective.core.errors import Misconfigured
 
@@ -72,6 +74,16 @@ async def test_what_an_indexer_leaves_is_no_obstacle_and_no_broken_chunk(tmp_pat
     store = ChunkStore.open(tmp_path, capacity_bytes=1)
     assert (store.status().quarantined_count, store.status().chunk_count, store.heads.all()) == (0, 0, {})
     await store.close()
+
+
+async def test_an_open_store_writes_at_the_thread_limit(
+    store: ChunkStore, make_chunk: Callable[[int, int], EncryptedChunk], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunks = [make_chunk(seed, 1000) for seed in range(8)]
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+        await asyncio.gather(*(store.put(chunk.id, chunk.encrypted) for chunk in chunks))
+    assert store.status().chunk_count == len(chunks)
 
 
 async def test_names_found_at_opening_are_synced_before_they_are_told(

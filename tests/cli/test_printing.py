@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -153,3 +154,10 @@ def test_unbuffered_output_that_is_cut_short_is_an_error(tmp_path: Path) -> None
         done = subprocess.run(words, stdout=output, stderr=subprocess.PIPE, check=False)
     assert done.returncode
     assert b"File too large" in done.stderr
+
+
+def test_the_thread_limit_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collective, "main", Mock(side_effect=RuntimeError("can't start new thread")))
+    with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
+        main(["coordinator"])
+    assert "ulimit -u" in said.getvalue()

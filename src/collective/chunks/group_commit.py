@@ -15,12 +15,12 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 from collective.chunks.file_sync import SYNCS_AT_ONCE, sync_each_file, sync_file_system, syncs_as_one
 from collective.core.disk_errors import disk_error
+from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.whole_files import sync_folder
 
@@ -45,7 +45,7 @@ class GroupCommitter:
 
     def __init__(self, root: Path) -> None:
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        self._pool = None if syncs_as_one(self._root) else ThreadPoolExecutor(SYNCS_AT_ONCE, "file-sync")
+        self._pool = None if syncs_as_one(self._root) else started_pool(SYNCS_AT_ONCE, "file-sync")
         self._queue: queue.SimpleQueue[Sequence[WrittenFile] | None] = queue.SimpleQueue()
         self._closing = threading.Lock()
         self._closed = False

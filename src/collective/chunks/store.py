@@ -13,7 +13,7 @@ import contextlib
 import errno
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +34,7 @@ from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
 from collective.core.disk_errors import disk_error, lacks_inodes
+from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import format_shortfall
@@ -63,7 +64,7 @@ class ChunkStore:
         self._arriving: dict[bytes, _Outcome] = {}
         self._arriving_bytes = 0
         self._leaving: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
-        self._writers = ThreadPoolExecutor(WRITERS, thread_name_prefix="chunk-writer")
+        self._writers = started_pool(WRITERS, "chunk-writer")
         self._brief_wait = BriefWait()
         self._closed = False
         for folder in range(FOLDERS):

@@ -6,7 +6,7 @@ import errno
 import itertools
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 from queue import SimpleQueue
@@ -53,6 +53,18 @@ class DiskThreads:
                 except Exception as error:
                     future.set_exception(error)
             del future, work  # they refer to the caller's buffers
+
+
+def started_pool(count: int, name: str) -> ThreadPoolExecutor:
+    """An executor whose threads all run. One that starts them on demand raises at the machine's thread limit and still
+    runs the call later, when the caller has reused its buffers and descriptors. Raises: RuntimeError."""
+    pool, all_started = ThreadPoolExecutor(count, name), threading.Event()
+    try:
+        for _ in range(count):
+            pool.submit(all_started.wait)
+    finally:
+        all_started.set()
+    return pool
 
 
 def unless_hung(folder: Path, work: Callable[[], T]) -> T:
