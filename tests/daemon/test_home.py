@@ -367,3 +367,8 @@ def test_a_process_with_its_own_file_ignores_the_noted_one(tmp_path: Path) -> No
     earlier.config_path.write_text('{"federation": {"trusted_domains": ["a.b.c"]}}')
     earlier.note_config_file()
     assert Home(tmp_path, tmp_path / "named.json").trusted_domains() == ()
+
+
+def test_a_missing_home_may_be_on_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
+    with pytest.raises(Misconfigured, match="mount its disk"):
+        HomeFolder(tmp_path / "usb" / "home").check()

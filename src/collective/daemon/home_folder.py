@@ -204,6 +204,7 @@ class HomeFolder:
         self.check_keys_not_lost()
         if not self.is_made:
             hint = "make one with `collective federation init`, `federation join` or `recover`, or name it with --home"
+            hint += "; if there was one, mount its disk instead"
             if HomeFolder(self.stolen).is_made:
                 hint = "`collective recover --stolen` is not finished here: type the same line again"
             raise Misconfigured(f"there is no home at {self.path}", hint)
