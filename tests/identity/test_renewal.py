@@ -62,6 +62,8 @@ def der(certificate: x509.Certificate) -> bytes:
 
 def test_what_is_due_is_renewed_and_nothing_else(home: Path, federation: Any) -> None:
     """Not at 59 days of 90, but at 61, and long after the end; the CAs' files stay."""
+    for name in ("._coord.crt", "._coord.key"):  # left by a Mac
+        (home / name).write_bytes(b"\0\5\26\7")
     others = {path: path.read_bytes() for path in home.iterdir() if path.stem not in ("coord", "node-02")}
     assert renew_all(home, federation.now + 59 * DAY) == []
     for later in (61, 400):

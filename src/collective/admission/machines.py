@@ -30,7 +30,7 @@ def machine_keys(reader: Reader, identity_directory: Path) -> list[feed_pb2.Mach
 
 def certified_by_hand(identity_directory: Path, own_domain: str) -> Iterator[tuple[str, bytes]]:
     """Name and key hash of each machine whose certificate lies in the identity folder, revoked or not."""
-    for path in identity_directory.glob("*.crt"):
+    for path in identity_directory.glob("[!.]*.crt"):
         if path.stem in OWN_NAMES:
             continue
         with suppress(CollectiveError):  # not a machine's certificate

@@ -188,7 +188,7 @@ def _with_configuration(
 
 def _default_name(home: HomeFolder) -> str:
     """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
-    names = {path.stem for path in home.identity.glob("*.key") if path.with_suffix(".crt").exists()}
+    names = {path.stem for path in home.identity.glob("[!.]*.key") if path.with_suffix(".crt").exists()}
     return names.pop() if len(names) == 1 else EMBEDDED_NODE
 
 

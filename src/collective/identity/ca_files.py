@@ -203,7 +203,7 @@ def _load_root(directory: Path) -> RootAuthority:
 def _load_authority(directory: Path, member: str) -> MemberAuthority:
     """The member CA of a folder whose key lies there too; `member` says which when there are several."""
     found = {}
-    for key_path in sorted(directory.glob("*-ca.key")):
+    for key_path in sorted(directory.glob("[!.]*-ca.key")):
         certificate_path = key_path.with_suffix(".crt")
         if key_path.name == "root-ca.key" or not certificate_path.exists():
             continue
@@ -244,7 +244,7 @@ def _load_request(path: Path) -> x509.CertificateSigningRequest:
 def _members_in(directories: Iterable[Path]) -> Iterator[str]:
     """Domains of the members whose CAs lie in these folders."""
     for directory in directories:
-        for path in sorted(directory.glob("*-ca.crt")):
+        for path in sorted(directory.glob("[!.]*-ca.crt")):
             domain = read_text_extension(load_certificate(path), OID_MEMBER_DOMAIN)
             if domain:
                 yield domain

@@ -81,7 +81,7 @@ def renew_all(directory: Path, now: float) -> list[str]:
     """Renew every component's certificate in an identity folder that is due; their names. Raises: as above, when
     all others are renewed."""
     renewed, errors = [], []
-    for path in sorted(directory.glob("*.crt")) if can_renew(directory) else ():
+    for path in sorted(directory.glob("[!.]*.crt")) if can_renew(directory) else ():
         if path.stem in AUTHORITIES or not path.with_suffix(".key").exists():
             continue
         try:
