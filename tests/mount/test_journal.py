@@ -786,6 +786,17 @@ async def test_rewritten_operations_count_together_wherever_the_journal_ends(pla
             await place.close(again)
 
 
+async def test_more_operations_are_rewritten_at_once_than_a_write_takes_buffers(place: Place) -> None:
+    journal = await place.open()
+    seqs = [journal.append_operation(STORE, operation(b"old")) for _ in range(os.sysconf("SC_IOV_MAX"))]
+    new = operation(b"new")
+    for seq in seqs:
+        journal.rewrite_operation(seq, STORE, new)
+    journal.write_held()
+    again = await place.open(path=place.copy("killed"))
+    assert [record.operation for record in again.recovered] == [new] * len(seqs)
+
+
 async def test_compaction_copies_an_operation_as_it_was_rewritten(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:

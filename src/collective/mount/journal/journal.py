@@ -73,7 +73,7 @@ class Journal:
         self._compacting = False
         self._unrecorded: list[int] = []  # settled in memory, said with the next record
         self._held: list[Buffer] = []
-        self._held_rewrites: list[Buffer] = []
+        self._held_rewrites: list[Buffer] = []  # may be more than IOV_MAX, so they are written joined
         self._executor = ThreadPoolExecutor(THREADS, "journal")
         self._unfinished_blobs = 0  # large data that threads write, or whose record is still to come
         self._sync = SegmentSync(folder, self._in_thread, observer)
@@ -365,7 +365,7 @@ class Journal:
     def _write(self, *parts: Buffer) -> None:
         """What is held or settled goes first. When that is lost, changes are sent again without effect."""
         settled = records.pack_settled(self._unrecorded) if self._unrecorded else ()
-        self.space.grown(self._active.append([*self._held, *self._held_rewrites, *settled, *parts]))
+        self.space.grown(self._active.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))
         self.pauses.end()
         self._held.clear()
         self._held_rewrites.clear()
