@@ -29,6 +29,14 @@ def link(mount: Mount, number: int, name: bytes, *, promised: bool = False) -> f
     return operation.id
 
 
+def remove_backup(mount: Mount, number: int) -> feed_pb2.OperationId:
+    operation = mount.operation()
+    operation.unlink.CopyFrom(feed_pb2.Unlink(inode=number, parent=ROOT, name=b"backup"))
+    expect_content(operation, number, feed_pb2.Content(inline=b"old"))
+    mount.replay.change(mount.world.store_id, operation)
+    return operation.id
+
+
 async def discard(mount: Mount, number: int) -> None:
     mount.replay.removed(mount.world.ino(number), is_open=False, cancels_upload=True)
     await mount.replay.wait()
@@ -81,3 +89,31 @@ async def test_a_rename_that_a_dead_mount_committed_is_not_cancelled(world: Worl
         again.rename(await again.put(b"tmp", b"second"), b"tmp", b"text", first)
         await discard(again, first)
     assert world.listing() == {b"text": b"second"}
+
+
+async def test_the_next_save_expects_what_the_removal_of_a_backup_link_did(world: World, mount: Mount) -> None:
+    """Only the removal of a file's last name expects its content, and the next save becomes that removal."""
+    old = await mount.put(b"text", b"old")
+    link(mount, old, b"backup")
+    mount.rename(first := await mount.put(b"tmp", LARGE), b"tmp", b"text", old)
+    removal = remove_backup(mount, old)
+    mount.rename(await mount.put(b"tmp", LARGE), b"tmp", b"text", first)
+    mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
+    await until(lambda: world.catalog.reader.has_change(removal))
+    world.write(old, b"another's")
+    mount.committer.upload_failure = None
+    await mount.replay.wait()
+    assert set(world.listing().values()) == {b"another's", LARGE}
+
+
+async def test_a_save_expects_what_the_removal_of_a_cancelled_link_did(world: World, mount: Mount) -> None:
+    old = await mount.put(b"text", b"old")
+    await mount.replay.wait()
+    await mount.write(old, 0, LARGE)
+    mount.replay.end_rest(world.ino(old))
+    link(mount, old, b"backup")
+    mount.rename(await mount.put(b"tmp", b"new"), b"tmp", b"text", old)
+    remove_backup(mount, old)
+    world.write(old, b"another's")
+    await discard(mount, old)
+    assert set(world.listing().values()) == {b"another's", b"new"}

@@ -12,7 +12,7 @@ Both lead to the same tree. Operations keep their ids and their places, and touc
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from collective.catalog.commit.preconditions import named_places
@@ -34,7 +34,7 @@ def cancel_names(number: int, operations: Sequence[feed_pb2.TreeOperation]) -> d
     """
     rewrites: dict[int, Rewrite] = {}
     withheld: dict[tuple[int, bytes], int] = {}  # names that the file does not get -> the position of their giver
-    own_expectations = [one for operation in operations for one in _expectations(operation, number)]
+    own_expectations = expectations_of(number, operations)
     for position, old in enumerate(operations):
         if old.rename.flags & RENAME_EXCHANGE or old.rename.inode == old.rename.replaced_inode == number:
             return {}
@@ -51,6 +51,10 @@ def cancel_names(number: int, operations: Sequence[feed_pb2.TreeOperation]) -> d
             unlink = _unlink(old, number)
             unlink.expectations.extend(own_expectations)
             rewrites[position] = Rewrite(unlink)
+        elif withheld and own_expectations and not old.expectations:  # it may take the file's last name now
+            guarded = feed_pb2.TreeOperation(expectations=own_expectations)
+            guarded.MergeFrom(old)
+            rewrites[position] = Rewrite(guarded)
         if gives_name:
             withheld[places[-1]] = position
     return {} if withheld else rewrites
@@ -67,7 +71,7 @@ def _remove_instead(old: feed_pb2.TreeOperation, number: int, giver: feed_pb2.Tr
         new = _unlink(old, kept)
     else:
         return Rewrite()
-    new.expectations.extend(_expectations(giver, kept))
+    new.expectations.extend(expectations_of(kept, [giver]))
     return Rewrite(new, position if kept else None)
 
 
@@ -95,5 +99,6 @@ def _without_change(old: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
     return new
 
 
-def _expectations(operation: feed_pb2.TreeOperation, number: int) -> list[feed_pb2.Expectation]:
-    return [one for one in operation.expectations if one.content.inode == number]
+def expectations_of(number: int, operations: Iterable[feed_pb2.TreeOperation]) -> list[feed_pb2.Expectation]:
+    """The content that a file is expected to have at its removal, if one of the operations states it."""
+    return [one for operation in operations for one in operation.expectations if one.content.inode == number][:1]

@@ -37,7 +37,7 @@ from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
-from collective.mount.writeback.cancellation import cancel_names, without_effect
+from collective.mount.writeback.cancellation import cancel_names, expectations_of, without_effect
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
 
@@ -195,6 +195,10 @@ class StoreQueue:
             self._index(item)
             if giver is not None:
                 item.seqs.append(items[giver].seqs.pop())
+                if not item.operation.expectations:  # the replaced file's other names may go before this one now
+                    kept = items[giver].operation.rename.replaced_inode
+                    earlier = (one.operation for one in self._by_inode[kept] if one.ticket < item.ticket)
+                    item.operation.expectations.extend(expectations_of(kept, earlier))
             if item.ticket == self._last_removal and operation is not None and operation.HasField("rename"):
                 self._last_removal = 0  # its own upload is likely stalled too, and each save would take a batch
         return [items[position] for position in rewrites]
