@@ -1101,6 +1101,26 @@ async def test_one_new_lookup_suffices_after_a_known_file_was_moved_over_another
     one.files.release((await one.files.open(moved, os.O_WRONLY | os.O_TRUNC)).handle)
 
 
+async def test_a_late_request_for_a_rotated_file_does_not_fail_the_retry_of_another(home: Home) -> None:
+    """Both have walked the path to the old log. The kernel retries each only once."""
+    one, two = await home.mount(), await home.mount()
+    await create(two, top(two), b"log", b"old")
+    await two.settled()
+    old = one.files.lookup(top(one), b"log").ino
+    await two.files.rename((top(two), b"log"), (top(two), b"log.1"), 0)
+    await create(two, top(two), b"log", b"new")
+    await two.settled()
+
+    async def take_back(stale: Invalidation) -> None:
+        one.files._kernel_cache.taken_back([stale], one.files._now())
+
+    one.writing.files.take_back = take_back
+    new = one.files.lookup(top(one), b"log", thread=7).ino
+    with pytest.raises(OSError, match="another file"):
+        await one.files.check_name(old, os.O_TRUNC, 8)
+    await one.files.check_name(new, os.O_TRUNC, 7)
+
+
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
     """Its first content goes with its create, which therefore brings no lease."""
     one, two = await home.mount(), await home.mount()

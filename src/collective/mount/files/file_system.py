@@ -333,7 +333,7 @@ class FileSystem:
                 with suppress(NotFound):  # the folder is gone too
                     await self._changes.refresh_names(entry[0])
             if (node := self.standing(*entry, ino)) is None:
-                await self._files.drop_name(Invalidation(*entry), holds_inode=holds_inode)
+                await self._files.drop_name(Invalidation(*entry, stale_for=ino), holds_inode=holds_inode)
                 for other in self._stale_names_of_file_at(entry):  # the kernel looks again only once
                     await self._files.drop_name(Invalidation(*other), holds_inode=holds_inode)
                 is_stale = True

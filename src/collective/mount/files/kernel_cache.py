@@ -11,7 +11,7 @@ import stat
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from math import inf
 
@@ -35,11 +35,13 @@ ATTRIBUTES_SECONDS = 1.0  # how often attributes are compared where names need n
 @dataclass(frozen=True, slots=True)
 class Invalidation:
     """The kernel must drop what it has cached of inode `ino` (its pages stay with `attributes_only`), or, with a
-    `name`, that entry of the directory `ino`."""
+    `name`, that entry of the directory `ino`. `stale_for` is the inode that has lost the name, if known: the kernel
+    may have looked up its successor meanwhile."""
 
     ino: int
     name: bytes | None = None
     attributes_only: bool = False
+    stale_for: int | None = field(default=None, compare=False)
 
 
 class KernelCache:
@@ -126,7 +128,7 @@ class KernelCache:
             del self._name_of[cached[0]]
         return cached
 
-    def removed(self, entry: Entry, ino: int | None, now: float) -> None:
+    def removed(self, entry: Entry, ino: int, now: float) -> None:
         """The kernel has dropped a name, which belonged to `ino` by then."""
         if (cached := self._take_entry(entry)) and cached[0] != ino:
             self._lost_a_name[cached[0]] = now, set()
@@ -194,7 +196,7 @@ class KernelCache:
     def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
         """As `stale`, of the entries with one of these names alone."""
         for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
-            yield None if self._entry(*entry) == ino else Invalidation(*entry)
+            yield None if self._entry(*entry) == ino else Invalidation(*entry, stale_for=ino)
 
     def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
         """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""
@@ -202,7 +204,9 @@ class KernelCache:
             if stale.name is not None:
                 cached = self._entries.get((stale.ino, stale.name))
                 if cached is not None and cached[1] <= began:
-                    self.removed((stale.ino, stale.name), None, began)
+                    self._take_entry((stale.ino, stale.name))
+                    if stale.stale_for in (None, cached[0]):
+                        self._lost_a_name[cached[0]] = began, set()
 
     def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
@@ -236,7 +240,7 @@ class KernelCache:
             for name, current in self._listed(parent_ino, sorted(wanted)):
                 cached_ino = entries.pop((parent_ino, name), None)
                 if cached_ino is not None and current.ino != cached_ino:
-                    yield Invalidation(parent_ino, name)
+                    yield Invalidation(parent_ino, name, stale_for=cached_ino)
                 elif current.ino in nodes:
                     yield self._compared(nodes.pop(current.ino), current)
                 else:
@@ -244,7 +248,7 @@ class KernelCache:
         for node in nodes.values():
             yield self._compared(node, self._present(node.ino))
         for (parent_ino, name), ino in entries.items():
-            yield None if self._entry(parent_ino, name) == ino else Invalidation(parent_ino, name)
+            yield None if self._entry(parent_ino, name) == ino else Invalidation(parent_ino, name, stale_for=ino)
 
     def _listed(self, parent_ino: int, names: Sequence[bytes]) -> Iterator[tuple[bytes, Node]]:
         """What stands under sorted names of a folder, as long as a page has enough of them to be worth its question.
