@@ -224,8 +224,8 @@ async def test_damage_that_a_repair_meets_is_reported(world: World) -> None:
     _, id_, size = await damaged_at_alice(world, os.urandom(30_000))
     carol, fetcher = await world.node("carol"), world.fetcher()
     catalog = SimpleNamespace(reader=world, own_domain=carol.domain, clock=CLOCK)
-    elsewhere = RemoteCopies(catalog, world, fetcher.connections, None)
-    brought = elsewhere.bring((STORE_ID, b""), world.uploaded.pages, [(id_, size)], carol.store.put)
+    remote = RemoteCopies(catalog, world, fetcher.connections, None)
+    brought = remote.bring((STORE_ID, b""), world.uploaded.pages, [(id_, size)], carol.store.put)
     assert [one async for one in brought] == [size]
     await fetcher.close()
     assert world.nodes["alice"].store.missing(b"", 10) == [id_]
@@ -247,9 +247,9 @@ async def test_a_repair_stays_with_the_fastest_holder(
     monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
     reader = SimpleNamespace(holders=lambda *version: ["a", "b"], partial_holders=lambda *version: ["partly"])
     catalog = SimpleNamespace(reader=reader, own_domain="own", clock=CLOCK)
-    elsewhere, id_ = RemoteCopies(catalog, None, None, None, {*present, "partly"}), b"c" * 32
+    remote, id_ = RemoteCopies(catalog, None, None, None, {*present, "partly"}), b"c" * 32
     pages = [encode_page([ChunkReference(id_, CHUNK)])]
-    async for _ in elsewhere.bring((STORE_ID, b""), pages, [(id_, CHUNK)] * 4, AsyncMock()):
+    async for _ in remote.bring((STORE_ID, b""), pages, [(id_, CHUNK)] * 4, AsyncMock()):
         pass
     assert asked == [*expected]
 
@@ -269,8 +269,8 @@ async def test_a_repair_returns_to_a_holder_within_a_file(trouble: str, monkeypa
     monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
     reader = SimpleNamespace(holders=lambda *version: ["fast", "slow"], partial_holders=lambda *version: [])
     catalog = SimpleNamespace(reader=reader, own_domain="own", clock=SimpleNamespace(monotonic=lambda: 60 * len(asked)))
-    elsewhere, chunk = RemoteCopies(catalog, None, None, None, present), (b"c" * 32, CHUNK)
-    async for _ in elsewhere.bring((STORE_ID, b""), [encode_page([ChunkReference(*chunk)])], [chunk] * 4, AsyncMock()):
+    remote, chunk = RemoteCopies(catalog, None, None, None, present), (b"c" * 32, CHUNK)
+    async for _ in remote.bring((STORE_ID, b""), [encode_page([ChunkReference(*chunk)])], [chunk] * 4, AsyncMock()):
         pass
     assert "slow" in asked
     assert asked[-2:] == ["fast", "fast"]

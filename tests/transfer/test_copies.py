@@ -270,8 +270,8 @@ async def test_second_copies_cross_the_uplink_before_third_ones(
 async def test_a_node_whose_port_is_closed_is_asked_once_what_has_arrived() -> None:
     dial = AsyncMock(side_effect=Unreachable("the port is closed"))
     node = control_pb2.NodeLocation(address=f"node-02@{BOB}", lane_addresses=["closed:8003"])
-    elsewhere = RemoteCopies(Mock(), Mock(), Mock(), dial)
-    assert await elsewhere.arrived(control_pb2.OfferCopyReply(node=node), [(bytes(32), 5000)]) == set()
+    remote = RemoteCopies(Mock(), Mock(), Mock(), dial)
+    assert await remote.arrived(control_pb2.OfferCopyReply(node=node), [(bytes(32), 5000)]) == set()
     assert dial.call_count == 1
 
 
@@ -690,7 +690,7 @@ async def fetch_film(world: World, monkeypatch: pytest.MonkeyPatch, bytes_per_se
 
     monkeypatch.setattr(Holder, "read", read)
     pages = list(alice.reader.pages_of(alice.reader.layout(*film)))
-    async for _ in world.maker().elsewhere.bring(film, pages, chunks_of_pages(pages), store):
+    async for _ in world.maker().remote.bring(film, pages, chunks_of_pages(pages), store):
         pass
     assert stored == [True] * 3
     return asked
@@ -780,7 +780,7 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
     pages = list(alice.reader.pages_of(alice.reader.layout(*film)))
     store = AsyncMock(side_effect=Unreachable("node-01 does not answer"))
     with pytest.raises(Unreachable, match=r"^node-01"):
-        await anext(world.maker().elsewhere.bring(film, pages, chunks_of_pages(pages), store))
+        await anext(world.maker().remote.bring(film, pages, chunks_of_pages(pages), store))
 
 
 async def test_a_host_that_is_back_gets_its_copies_at_once(world: World) -> None:

@@ -925,7 +925,7 @@ async def test_two_files_use_two_holders_unless_one_is_much_slower(
 ) -> None:
     catalog = Mock(reader=Mock(holders=lambda *_: [BOB, CAROL], partial_holders=lambda *_: []))
     catalog.clock.monotonic.return_value = 0.0
-    elsewhere, chunk, asked = RemoteCopies(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
+    remote, chunk, asked = RemoteCopies(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
 
     async def read(source, *place):
         asked.append(source.holder.domain)
@@ -936,7 +936,7 @@ async def test_two_files_use_two_holders_unless_one_is_much_slower(
 
     async def fetch(version_id):
         pages = [encode_page([ChunkReference(*chunk)])]
-        return [size async for size in elsewhere.bring((b"store", version_id), pages, [chunk] * 4, AsyncMock())]
+        return [size async for size in remote.bring((b"store", version_id), pages, [chunk] * 4, AsyncMock())]
 
     with patch("collective.transfer.replicas.forwarding._Source.read", read):
         await asyncio.gather(fetch(b"one"), fetch(b"other"))
@@ -1012,7 +1012,7 @@ async def test_a_holder_that_is_back_does_not_wait_for_the_others(world: World) 
 async def test_a_holder_that_is_away_costs_a_pass_one_timeout(world: World) -> None:
     at_bob, at_carol = lose_files_of_two_holders(world, 3)
     care = repair(world)
-    care.away, care.elsewhere = {BOB}, RemoteCopies(world.alice, Mock(), Mock(), Mock())
+    care.away, care.remote = {BOB}, RemoteCopies(world.alice, Mock(), Mock(), Mock())
     care._pull = pull = AsyncMock(side_effect=Unreachable("no answer in time"))
     await care.tick(0)
     asked = {call.args[0][1] for call in pull.call_args_list}

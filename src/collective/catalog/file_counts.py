@@ -124,30 +124,30 @@ class StoreCounts:
         file has it: for a removed file or an earlier version nothing can be done."""
         asked = frozenset(members)
         return sum(
-            group.versions if spread.holders else min(group.versions, group.files)
-            for spread, group in self.copies.items()
-            if spread.is_live and len(spread.holders & asked) < copies
+            group.versions if replicas.holders else min(group.versions, group.files)
+            for replicas, group in self.copies.items()
+            if replicas.is_live and len(replicas.holders & asked) < copies
         )
 
     def placed_on(self, member: str) -> StoreCounts:
         """With only those `copies` that a member holds or lacks."""
-        placed = {spread: group for spread, group in self.copies.items() if member in spread.holders | spread.lacking}
+        placed = {key: group for key, group in self.copies.items() if member in key.holders | key.lacking}
         return replace(self, copies=placed)
 
     def files_by_copies(self, members: Iterable[str]) -> dict[int, int]:
         """Copies at these members -> how many files have so many."""
         asked = frozenset(members)
         found: defaultdict[int, int] = defaultdict(int)
-        for spread, group in self.copies.items():
+        for replicas, group in self.copies.items():
             if group.files:
-                found[len(spread.holders & asked)] += group.files
+                found[len(replicas.holders & asked)] += group.files
         return dict(found)
 
     def newest_complete(self, copies: int, members: Iterable[str]) -> float | None:
         """When the newest file was changed that these members hold so often, in seconds since 1970 by its writer's
         clock; None: there is none. Small files lie in the history itself, which every reader has."""
         asked = frozenset(members)
-        complete = [group.newest_ns for spread, group in self.copies.items() if len(spread.holders & asked) >= copies]
+        complete = [group.newest_ns for key, group in self.copies.items() if len(key.holders & asked) >= copies]
         newest = _newest([self.newest_small_ns, *complete])
         return newest / 1e9 if newest is not None else None
 
@@ -272,9 +272,9 @@ class FileCounts:
                 assert isinstance(part, bytes)
                 rows += self._database.rows(query, *values, part, part + LAST_ID)
                 known.versions.pop(part, None)
-        shared_spread = cache(_spread)  # one object for all parts that have it
+        shared_set = cache(_replica_set)  # one object for all parts that have it
         for part, holders, lacking, is_live, versions, size_bytes, files, newest in rows:
-            group = shared_spread(holders, lacking, is_live), versions, size_bytes, files, newest
+            group = shared_set(holders, lacking, is_live), versions, size_bytes, files, newest
             known.versions[part] = (*known.versions.get(part, ()), group)
 
     def _count_inodes(self, known: _CachedCounts, parts: Collection[bytes | int] | None) -> None:
@@ -295,11 +295,11 @@ class FileCounts:
         copies: defaultdict[ReplicaSet, ReplicaSetTotals] = defaultdict(ReplicaSetTotals)
 
         @cache
-        def group_of(spread: ReplicaSet) -> ReplicaSetTotals:
-            return copies[ReplicaSet(spread.holders - known.removed, spread.lacking - known.removed, spread.is_live)]
+        def group_of(key: ReplicaSet) -> ReplicaSetTotals:
+            return copies[ReplicaSet(key.holders - known.removed, key.lacking - known.removed, key.is_live)]
 
-        for spread, versions, size_bytes, files, newest in chain.from_iterable(known.versions.values()):
-            group = group_of(spread)
+        for replicas, versions, size_bytes, files, newest in chain.from_iterable(known.versions.values()):
+            group = group_of(replicas)
             group.versions += versions
             group.lacking_bytes += size_bytes
             group.files += files
@@ -313,7 +313,7 @@ class FileCounts:
         )
 
 
-def _spread(holders: str, lacking: str, is_live: bool) -> ReplicaSet:
+def _replica_set(holders: str, lacking: str, is_live: bool) -> ReplicaSet:
     return ReplicaSet(frozenset(holders.split()), frozenset(lacking.split()), bool(is_live))
 
 

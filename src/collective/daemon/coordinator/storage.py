@@ -57,14 +57,14 @@ class Storage:
         provider = RpcTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present, away = context.peer_directory.present, context.peer_directory.away
-        elsewhere = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away)
-        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present, away)
+        remote = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away)
+        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, remote, context.guard, present, away)
         nodes.on_restart = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(
             catalog,
             nodes,
             coordinators,
-            elsewhere,
+            remote,
             lambda: context.copy_rate.now(clock.wall()),
             self.chunk_repair.losses.check_soon,
             present,

@@ -79,7 +79,7 @@ class ChunkRepair:
     catalog: Catalog
     nodes: NodeDirectory
     tickets: TicketIssuer
-    elsewhere: RemoteCopies
+    remote: RemoteCopies
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
@@ -239,7 +239,7 @@ class ChunkRepair:
         needing.enter_context(self.losses.watching(version))
         async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
             if lacking := await self.losses.lacking(version):
-                holders = self.elsewhere.holders(version, partial_too=True) if absent else []
+                holders = self.remote.holders(version, partial_too=True) if absent else []
                 if holders and absent >= set(holders):
                     raise Unreachable(f"waiting for {' or '.join(sorted(holders))}")
                 await self._pull(version, lacking, pages)
@@ -262,7 +262,7 @@ class ChunkRepair:
             nodes = await self.nodes.all_for_writing(version[1], self._reserved_bytes + size_bytes)
             self._reserved_bytes += size_bytes
         try:
-            async for stored_bytes in self.elsewhere.bring(version, pages, lacking, store):
+            async for stored_bytes in self.remote.bring(version, pages, lacking, store):
                 self._reserved_bytes -= stored_bytes
                 size_bytes -= stored_bytes
         finally:

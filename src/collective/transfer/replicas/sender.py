@@ -149,7 +149,7 @@ class ReplicaSender:
     catalog: Catalog
     nodes: NodeDirectory
     coordinators: PeerCalls
-    elsewhere: RemoteCopies  # sends on what is not here any more
+    remote: RemoteCopies  # sends on what is not here any more
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now
@@ -422,7 +422,7 @@ class ReplicaSender:
             copy.missing.version_id: "chunks of it are on none of our nodes: start the node that has them"
             for copy in copies
             if any(id_ not in holding for id_, _ in copy.chunks)
-            and not self.elsewhere.may_send((store_id, copy.missing.version_id), member)
+            and not self.remote.may_send((store_id, copy.missing.version_id), member)
         }
         for version_id in refused:
             self.on_incomplete((store_id, version_id))
@@ -544,7 +544,7 @@ class _Push:
         wanted = dict(_chunks_of(self.copies))
         for other in self.offer.other_nodes:
             there = control_pb2.OfferCopyReply(node=other, signed_ticket=self.offer.signed_ticket)
-            yield sum(map(wanted.pop, await self.sender.elsewhere.arrived(there, [*wanted.items()])))
+            yield sum(map(wanted.pop, await self.sender.remote.arrived(there, [*wanted.items()])))
         while True:
             try:
                 async for size_bytes in self._to_node(wanted):
@@ -553,7 +553,7 @@ class _Push:
             except Full:
                 if not self.offer.other_nodes:
                     raise
-            for id_ in await self.sender.elsewhere.arrived(self.offer, [*wanted.items()]):
+            for id_ in await self.sender.remote.arrived(self.offer, [*wanted.items()]):
                 del wanted[id_]
             self.offer.node.CopyFrom(self.offer.other_nodes.pop(0))
 
@@ -567,11 +567,11 @@ class _Push:
                 # an edited file or a resumed copy: one question instead of a push for each portion
                 if some_were_there and left and not has_asked:
                     has_asked = True
-                    yield sum(map(left.pop, await self.sender.elsewhere.arrived(self.offer, [*left.items()])))
+                    yield sum(map(left.pop, await self.sender.remote.arrived(self.offer, [*left.items()])))
         for copy in self.copies:
             if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in self.holding]:
                 version, rate = (copy.missing.store_id, copy.missing.version_id), self.sender.rate()
-                async for size_bytes in self.sender.elsewhere.send(version, copy.pages, others, self.offer, rate):
+                async for size_bytes in self.sender.remote.send(version, copy.pages, others, self.offer, rate):
                     yield size_bytes
 
     async def _push_some(self, node: NodeRecord, sizes: dict[bytes, int]) -> tuple[list[bytes], bool]:
@@ -612,7 +612,7 @@ class _Push:
                     raise
             self.worker.relays_until[address] = now() + RELAY_SECONDS
         try:
-            return await self.sender.elsewhere.relay(
+            return await self.sender.remote.relay(
                 partial(self.sender.nodes.client.read_chunk, node), chunks, self.offer, rate
             )
         except CollectiveError:  # the node was not the cause
