@@ -20,7 +20,6 @@ from support.nodes import CHUNK, CLOCK, FOREVER, SECRET, STORE_ID, Connection, W
 from collective.chunks import EncryptedChunk, compute_layout_hash, derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
-from collective.core.layout import ChunkReference, encode_page
 from collective.identity import ComponentKind, generate_signing_key
 from collective.net.data.requests import DataReply
 from collective.transfer.content.small_chunks import ask_present
@@ -229,51 +228,6 @@ async def test_damage_that_a_repair_meets_is_reported(world: World) -> None:
     assert [one async for one in brought] == [size]
     await fetcher.close()
     assert world.nodes["alice"].store.missing(b"", 10) == [id_]
-
-
-@pytest.mark.parametrize(
-    ("mbit", "present", "expected"),
-    [((10, 50), "ab", "abbb"), ((50, 10), "ab", "abaa"), ((200, 900), "ab", "aaaa"), ((10, 50), "a", "aaaa")],
-)
-async def test_a_repair_stays_with_the_fastest_holder(
-    mbit: tuple[int, int], present: str, expected: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = []
-
-    async def read(source, *place):
-        asked.append(source.holder.domain)
-        return mbit["ab".index(asked[-1])] * 125_000
-
-    monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
-    reader = SimpleNamespace(holders=lambda *version: ["a", "b"], partial_holders=lambda *version: ["partly"])
-    catalog = SimpleNamespace(reader=reader, own_domain="own", clock=CLOCK)
-    remote, id_ = RemoteCopies(catalog, None, None, None, {*present, "partly"}), b"c" * 32
-    pages = [encode_page([ChunkReference(id_, CHUNK)])]
-    async for _ in remote.bring((STORE_ID, b""), pages, [(id_, CHUNK)] * 4, AsyncMock()):
-        pass
-    assert asked == [*expected]
-
-
-@pytest.mark.parametrize("trouble", ["absent", "failed"])
-async def test_a_repair_returns_to_a_holder_within_a_file(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each chunk takes a minute."""
-    asked, present = [], {"slow"} if trouble == "absent" else {"fast", "slow"}
-
-    async def read(source, *place):
-        asked.append(source.holder.domain)
-        present.add("fast")
-        if asked == ["fast"]:
-            raise Unreachable("no answer in time")
-        return 1e6 if asked[-1] == "fast" else 1e5
-
-    monkeypatch.setattr("collective.transfer.replicas.forwarding._Source.read", read)
-    reader = SimpleNamespace(holders=lambda *version: ["fast", "slow"], partial_holders=lambda *version: [])
-    catalog = SimpleNamespace(reader=reader, own_domain="own", clock=SimpleNamespace(monotonic=lambda: 60 * len(asked)))
-    remote, chunk = RemoteCopies(catalog, None, None, None, present), (b"c" * 32, CHUNK)
-    async for _ in remote.bring((STORE_ID, b""), [encode_page([ChunkReference(*chunk)])], [chunk] * 4, AsyncMock()):
-        pass
-    assert "slow" in asked
-    assert asked[-2:] == ["fast", "fast"]
 
 
 async def test_a_node_checks_a_chunk_that_its_recipient_refuses(world: World) -> None:

@@ -1,4 +1,5 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
+A large chunk is striped over its idle holders in proportion to their speeds, which measures them without probes.
 
 `ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
 home gave its own copy up (`--overflow`), has no room for one, or has no storage at all. It sends the same way
@@ -13,6 +14,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import accumulate
+from typing import NamedTuple
 
 from collective.catalog import Catalog
 from collective.catalog.holdings import is_missing_here
@@ -21,6 +24,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.core.sizes import MIB
+from collective.core.tasks import run_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.transfer.content.holder import Holder
@@ -34,32 +38,33 @@ from collective.wire import control_pb2, lane_pb2
 FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
 READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
 MOST_GROWTH = 8  # from one read to the next: a short one may pass in a burst
-LARGE_BYTES = MIB  # from here on a chunk shows the rate of a line
-FAST_BYTES_PER_SECOND = 12_500_000  # no other holder is tried beside such a line
-SPEED_KEPT_SECONDS = 1800.0  # then a slow holder sends one chunk again
-AVOIDED_SECONDS = 120.0  # after a failure; else the holder may cost each chunk a timeout
+HOLDERS_AT_ONCE = 4  # leaves a film that is watched meanwhile a fifth of the downlink
+LARGE_BYTES = MIB  # from here on a chunk shows the rate of a line, and is striped
+FAST_SPEED = 12_500_000  # bytes per second; no other holder is tried beside a faster line
+LAST_RESORT, FAILED = 1e-3, 1e-6  # as speeds: of a holder that is away or has only a part; of one that failed
+SPEED_KEPT_SECONDS = 120.0  # then a holder that was slow or failed is asked again, which may cost a timeout
+
+
+class _Line(NamedTuple):
+    """What a holder's last read showed."""
+
+    speed: float  # in bytes per second
+    segments: int = FIRST_SEGMENTS  # of the next read, at most
+    valid_until: float = 0.0  # in monotonic seconds
 
 
 @dataclass
-class _Source:
-    """A holder, and how many segments its line carries in one read."""
+class _Chunk:
+    """One that is being read."""
 
-    holder: Holder
-    segments: int = FIRST_SEGMENTS
-    avoided_until: float = 0.0  # in monotonic seconds
+    place: tuple[bytes, int, bytes]  # its id, and the index and content of the page that lists it
+    encrypted: memoryview
+    failures: dict[Holder, str] = field(default_factory=dict)
 
-    async def read(self, id_: bytes, page_index: int, page: bytes, into: memoryview) -> float:
-        """Fill `into` with a whole chunk; bytes per second of the fastest read. Raises: as `Holder.read`, Corrupt."""
-        first, speed, now = 0, 0.0, self.holder.clock.monotonic
-        while part := into[first * ENCRYPTED_SEGMENT_BYTES : (first + self.segments) * ENCRYPTED_SEGMENT_BYTES]:
-            count, began = -(-len(part) // ENCRYPTED_SEGMENT_BYTES), now()
-            _, got = await self.holder.read(id_, page_index, page, first, count, part, hashes=False)
-            if got != len(part):
-                raise Corrupt("the answer has another length than was asked for")
-            first += count
-            self.segments = max(1, int(count * READ_SECONDS / max(now() - began, READ_SECONDS / MOST_GROWTH)))
-            speed = max(speed, got / max(now() - began, 1e-6))
-        return speed
+    @property
+    def size_class(self) -> int:
+        """A small chunk's speed depends on the round trip, so only sizes within a factor of four are compared."""
+        return (min(len(self.encrypted), LARGE_BYTES).bit_length() + 1) // 2
 
 
 @dataclass
@@ -72,9 +77,8 @@ class RemoteCopies:
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
-    # by member and size class: bytes per second, valid until
-    _speeds: dict[tuple[str, int], tuple[float, float]] = field(default_factory=dict)
-    _reading: Counter[str] = field(default_factory=Counter)  # by member: chunks on their way
+    _lines: dict[tuple[str, int], _Line] = field(default_factory=dict)  # by member and size class
+    _reading: Counter[str] = field(default_factory=Counter)  # by member: reads under way
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
         """Other members that hold a version; `partial_too`: and those that may have some of it."""
@@ -92,61 +96,85 @@ class RemoteCopies:
     ) -> AsyncIterator[int]:
         """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
         size. Raises: Unreachable with each holder's reason, what `store` raises."""
-        sources = [
-            _Source(Holder(domain, *version, self.provider, self.connections, self.catalog.clock))
-            for domain in self.holders(version, partial_too=True)
-        ]
-        whole = self.holders(version) if len(sources) > 1 else ()
-        for source in sources:
-            if source.holder.domain not in whole:
-                source.avoided_until = math.inf
+        domains, clock = self.holders(version, partial_too=True), self.catalog.clock
+        holders = [Holder(domain, *version, self.provider, self.connections, clock) for domain in domains]
+        whole = self.holders(version) if len(holders) > 1 else []
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         largest_bytes = max((size for _, size in chunks), default=0)
         buffer = memoryview(bytearray(min(largest_bytes, MAX_ENCRYPTED_CHUNK_BYTES)))
+        may_stripe = True  # until a chunk is broken: then it has to show whose copy that is
         for id_, size in chunks:
-            reasons, index = [], page_of[id_]
-            for source in sorted(sources, key=partial(self._speed, size), reverse=True):
-                holder, was_read = source.holder, False
+            chunk = _Chunk((id_, page_of[id_], pages[page_of[id_]]), buffer[:size])
+            while senders := await self._fill(chunk, holders, whole, striped=may_stripe and size >= LARGE_BYTES):
                 try:
-                    await self._read(source, id_, index, pages[index], buffer[:size])
-                    was_read = True
-                    await store(id_, buffer[:size])
+                    await store(id_, chunk.encrypted)
                     break
-                except CollectiveError as error:
-                    if was_read and not isinstance(error, Corrupt):  # not the holder's fault
-                        raise
-                    sources.remove(source)
-                    until = max(source.avoided_until, self.catalog.clock.monotonic() + AVOIDED_SECONDS)
-                    sources.append(_Source(holder, avoided_until=until))
-                    reasons.append(f"{holder.domain}: {error.message}")
-                    if isinstance(error, Corrupt):
+                except Corrupt as error:
+                    may_stripe = False
+                    if len(senders) == 1:
+                        self._failed(senders[0], chunk, error)
+                    for holder in senders:
                         with suppress(CollectiveError):
-                            await holder.check(id_, index, pages[index])
+                            await holder.check(*chunk.place)
             else:
-                raise Unreachable(f"a lost chunk is nowhere to be had: {'; '.join(reasons) or 'no other copy'}")
+                reasons = "; ".join(chunk.failures.values()) or "no other copy"
+                raise Unreachable(f"a lost chunk is nowhere to be had: {reasons}")
             yield size
 
-    async def _read(self, source: _Source, id_: bytes, page_index: int, page: bytes, into: memoryview) -> None:
-        """Read a chunk, and measure the holder's line by it."""
-        domain = source.holder.domain
-        self._reading[domain] += 1
-        sharing = self._reading[domain]
-        try:
-            speed = await source.read(id_, page_index, page, into) * min(sharing, self._reading[domain])
-        finally:
-            self._reading[domain] -= 1
-        self._speeds[domain, _size_class(len(into))] = speed, self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
+    async def _fill(self, chunk: _Chunk, holders: list[Holder], whole: list[str], *, striped: bool) -> list[Holder]:
+        """Read a chunk, from the beginning again after a failure; who sent it, or none when all have failed."""
+        first, total, senders = 0, math.ceil(len(chunk.encrypted) / ENCRYPTED_SEGMENT_BYTES), list[Holder]()
+        while first < total and (able := [one for one in holders if one not in chunk.failures]):
+            lines = {one: self._line(one.domain, chunk, whole) for one in (able if striped else senders or able)}
+            stripes = self._stripes(lines, total - first, HOLDERS_AT_ONCE if striped else 1)
+            *starts, first = accumulate(stripes.values(), initial=first)
+            self._reading.update(one.domain for one in stripes)
+            try:
+                await run_all(map(partial(self._read, chunk), stripes, starts, stripes.values()))
+            finally:
+                self._reading.subtract(one.domain for one in stripes)
+            senders += [one for one in stripes if one not in senders]
+            if chunk.failures.keys() & senders:
+                first, senders = 0, []
+        return senders
 
-    def _speed(self, size_bytes: int, source: _Source) -> float:
-        """What one more chunk would get of the holder's line; 0 for a last resort."""
-        domain, now = source.holder.domain, self.catalog.clock.monotonic()
-        if domain in self.away or now < source.avoided_until:
-            return 0.0
-        speed, until = self._speeds.get((domain, _size_class(size_bytes)), (1.0, 0.0))
-        # It is measured with one chunk. Until then, and until it is heard after a start, the least busy comes first.
-        if now >= until and not self._reading[domain] and domain in self.present:
-            return FAST_BYTES_PER_SECOND
-        return min(speed / (self._reading[domain] + 1), FAST_BYTES_PER_SECOND)
+    def _stripes(self, lines: dict[Holder, _Line], left: int, most_holders: int) -> Counter[Holder]:
+        """Who is to send how many of the segments that are left: each goes to the holder that has it here first."""
+        best, *others = sorted(lines, key=lambda one: -lines[one].speed)
+        busy = {*+self._reading, best.domain}
+        idle = [one for one in others if lines[one].speed > LAST_RESORT and one.domain in self.present - busy]
+        chosen = [best, *idle[: max(0, most_holders - len(busy))]] if lines[best].speed <= FAST_SPEED else [best]
+        arrivals = [((n + 1) / lines[one].speed, one) for one in chosen for n in range(min(left, lines[one].segments))]
+        count = math.ceil(left / math.ceil(left / len(arrivals)))  # a short last read would measure the round trip
+        return Counter(one for _, one in sorted(arrivals, key=lambda arrival: arrival[0])[:count])
+
+    def _line(self, domain: str, chunk: _Chunk, whole: list[str]) -> _Line:
+        """What one more read would get of a holder's line."""
+        line, sharing = self._lines.get((domain, chunk.size_class)), self._reading[domain] + 1
+        if line is None or self.catalog.clock.monotonic() >= line.valid_until:
+            # It is measured with one read. Until then, and until it is heard after a start, the least busy comes first.
+            line = _Line(FAST_SPEED if sharing == 1 and domain in self.present else 1.0)
+        speed = line.speed if domain in whole and domain not in self.away else min(line.speed, LAST_RESORT)
+        return _Line(speed / sharing, max(line.segments // sharing, min(line.segments, FIRST_SEGMENTS)))
+
+    async def _read(self, chunk: _Chunk, holder: Holder, first: int, count: int) -> None:
+        """Read segments and measure the holder's line by them. A short answer shows in the chunk's hash."""
+        part = chunk.encrypted[first * ENCRYPTED_SEGMENT_BYTES : (first + count) * ENCRYPTED_SEGMENT_BYTES]
+        began, sharing = self.catalog.clock.monotonic(), self._reading[holder.domain]
+        try:
+            await holder.read(*chunk.place, first, count, part, hashes=False)
+        except CollectiveError as error:
+            self._failed(holder, chunk, error)
+            return
+        now, sharing = self.catalog.clock.monotonic(), min(sharing, self._reading[holder.domain])
+        segments = max(1, int(sharing * count * READ_SECONDS / max(now - began, READ_SECONDS / MOST_GROWTH)))
+        speed = sharing * len(part) / max(now - began, 1e-6)
+        self._lines[holder.domain, chunk.size_class] = _Line(speed, segments, now + SPEED_KEPT_SECONDS)
+
+    def _failed(self, holder: Holder, chunk: _Chunk, error: CollectiveError) -> None:
+        chunk.failures[holder] = f"{holder.domain}: {error.message}"
+        until = self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
+        self._lines[holder.domain, chunk.size_class] = _Line(FAILED, valid_until=until)
 
     def may_send(self, version: Version, member: str) -> bool:
         """Whether a version that does not count as held here can be had for a member from another home."""
@@ -226,8 +254,3 @@ class RemoteCopies:
             return connection
 
         return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
-
-
-def _size_class(size_bytes: int) -> int:
-    """The speed of a small chunk depends on the round trip, so only sizes within a factor of four are compared."""
-    return (min(size_bytes, LARGE_BYTES).bit_length() + 1) // 2
