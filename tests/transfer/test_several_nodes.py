@@ -188,7 +188,7 @@ async def test_a_broken_chunk_is_stated_as_lost_and_repaired_beside_a_dead_node(
     catalog.reader.page.return_value = encode_page([ChunkReference(id_, 10)])
     repair = ChunkRepair(catalog, home.directory, Mock(upload=lambda *_: (b"", b"")), Mock(bring=bring))
     with patch("collective.transfer.replicas.loss_detection.holdings") as holdings:
-        holdings.versions_with_chunks.return_value, holdings.all_lost_here.return_value = {id_: {version}}, {version}
+        holdings.versions_with_chunks.return_value = {id_: {version}}
         await repair.losses._state_losses()
     catalog.change.assert_awaited_once_with(holdings.lose, [version])
     async with AsyncExitStack() as needing:

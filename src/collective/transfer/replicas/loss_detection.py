@@ -11,8 +11,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Set
+from collections.abc import Collection, Iterator, Set
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from collective.catalog import Catalog, holdings
@@ -68,7 +69,7 @@ class LossDetector:
             return  # nothing can be stated now
         missing = [node.missing for node in self.nodes.all()]
         losses = missing, any(missing) and self.catalog.reader.change_counter()
-        if self._losses_pause.is_over(now, losses) or self._reported:
+        if self._losses_pause.is_over(now, losses) or (self._reported and self._all_nodes_answer()):
             await self._state_losses()
             self._losses_pause.begin(now)
         self._follow_chains()
@@ -132,16 +133,17 @@ class LossDetector:
         if unknown := missing - self._affected.keys():
             self._affected |= await asyncio.to_thread(holdings.versions_with_chunks, self.catalog.writer, unknown)
         suspects: set[Version] = set().union(*self._affected.values())
-        reported, self._reported = self._reported, set()
-        if reported and self._all_nodes_answer():
-            suspects |= reported
-        held = await asyncio.to_thread(self._held_among, suspects) if suspects else []
-        await self._lose([version for version in held if await self.lacking(version)], chunks=len(missing))
-        waiting = await asyncio.to_thread(holdings.all_lost_here, self.catalog.writer) if suspects else set()
+        reported = set(self._reported) if self._reported and self._all_nodes_answer() else set()
+        held = (one for one in suspects | reported if self.catalog.own_domain in self.catalog.reader.holders(*one))
+        lost = []
+        for version in await asyncio.to_thread(sorted, held) if suspects or reported else ():
+            with contextlib.suppress(Corrupt, NotFound):  # its pages are missing: the comparison asks for them
+                lost += [version] if await self.lacking(version) else []
+        await self._lose(lost, chunks=len(missing))
+        self._reported -= reported
+        is_missing = partial(holdings.is_missing_here, self.catalog.writer)
+        waiting = await asyncio.to_thread(set, filter(is_missing, suspects)) if suspects else set()
         self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
-
-    def _held_among(self, versions: Iterable[Version]) -> list[Version]:
-        return sorted(one for one in versions if self.catalog.own_domain in self.catalog.reader.holders(*one))
 
     async def _compare_some(self, current: _Comparison, now: float) -> None:
         """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
