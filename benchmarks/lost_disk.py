@@ -49,8 +49,9 @@ def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
         before = {name: network.passed_bytes(name) for name in uplinks}
         alice.start()
         time_coordinator(alice, "repair", files)
-        shares = ((network.passed_bytes(name) - old) / (files * size_bytes) for name, old in before.items())
-        print("  of the folder each host sent:", *(f"{share:.2f}" for share in shares), flush=True)
+        sent = {name: network.passed_bytes(name) - old for name, old in before.items()}
+        print("  of the folder each host sent:", *(f"{one / (files * size_bytes):.2f}" for one in sent.values()))
+        print("  seconds that its line was busy:", *(f"{sent[name] / uplinks[name] / 125_000:.1f}" for name in sent))
 
 
 def main() -> None:

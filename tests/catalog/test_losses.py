@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import Mock
 
+import pytest
 from support.catalogs import (
     TestFederation,
     a_layout,
@@ -85,7 +87,7 @@ def test_a_lost_copy_is_not_counted_until_it_is_whole(federation: TestFederation
         assert catalog.reader.partial_holders(store.feed_id, one) == [], "a host's rest is not asked for"
     assert copies_to_send(alice) == [(store.feed_id, one, BOB)]
     assert below_target(alice, store.feed_id) == 1
-    assert holdings.versions_lost(bob.writer) == [], "the owner offers it again"
+    assert [*holdings.versions_lost(bob.writer)] == [], "the owner offers it again"
 
     holdings.lose(alice.writer, [(store.feed_id, one), (store.feed_id, two)])
     holdings.lose(alice.writer, [(store.feed_id, two)])
@@ -98,7 +100,7 @@ def test_a_lost_copy_is_not_counted_until_it_is_whole(federation: TestFederation
 
     put_version(alice, b"/media/three", [os.urandom(32)])
     federation.sync()
-    assert len(holdings.versions_lost(alice.writer)) == 2, "a later version changes nothing of it"
+    assert len([*holdings.versions_lost(alice.writer)]) == 2, "a later version changes nothing of it"
     for version in (one, two):
         holdings.hold(alice.writer, store.feed_id, [version])
     holdings.hold(bob.writer, store.feed_id, [one])
@@ -106,7 +108,7 @@ def test_a_lost_copy_is_not_counted_until_it_is_whole(federation: TestFederation
     for catalog in (alice, bob):
         assert catalog.reader.holders(store.feed_id, one) == catalog.reader.holders(store.feed_id, two) == [ALICE, BOB]
         assert catalog.reader.partial_holders(store.feed_id, one) == []
-    assert holdings.versions_lost(alice.writer) == []
+    assert [*holdings.versions_lost(alice.writer)] == []
     heads = alice.reader.heads()
     holdings.hold(alice.writer, store.feed_id, [one])
     assert alice.reader.heads() == heads, "saying it again adds nothing"
@@ -155,8 +157,8 @@ def test_whoever_wrote_into_anothers_datastore_fetches_what_it_lost(federation: 
     federation.sync()
     assert alice.reader.holders(*version) == bob.reader.holders(*version) == [BOB]
     assert alice.reader.partial_holders(*version) == []
-    assert holdings.versions_lost(alice.writer) == [], "its writer sends it again"
-    assert holdings.versions_lost(alice.writer, away={bob.own_domain}) == [version]
+    assert [*holdings.versions_lost(alice.writer)] == [], "its writer sends it again"
+    assert [*holdings.versions_lost(alice.writer, away={bob.own_domain})] == [version]
     assert version in holdings.versions_needing_pages(alice.writer, (b"", b""), 9), "its pages are wanted"
     assert copies_to_send(bob) == [(*version, ALICE)]
     holdings.hold(alice.writer, store.feed_id, [layout.version_id])
@@ -165,12 +167,12 @@ def test_whoever_wrote_into_anothers_datastore_fetches_what_it_lost(federation: 
     federation.sync()
     assert alice.reader.holders(*version) == bob.reader.holders(*version) == [ALICE]
     assert alice.reader.partial_holders(*version) == [BOB]
-    assert holdings.versions_lost(bob.writer) == [version]
+    assert [*holdings.versions_lost(bob.writer)] == [version]
     assert copies_to_send(alice) == [(*version, BOB)], "the owner sends it back, should the writer not ask first"
     holdings.hold(bob.writer, store.feed_id, [layout.version_id])
     federation.sync()
     assert alice.reader.holders(*version) == bob.reader.holders(*version) == [BOB, ALICE]
-    assert holdings.versions_lost(bob.writer) == copies_to_send(alice) == []
+    assert [*holdings.versions_lost(bob.writer)] == copies_to_send(alice) == []
 
 
 def test_what_is_held_here_and_nowhere_else(federation: TestFederation) -> None:
@@ -201,6 +203,28 @@ def test_a_pinned_copy_can_be_the_last_one(federation: TestFederation) -> None:
     holdings.hold(bob.writer, store.feed_id, [film])
     assert [(one.versions, one.alone) for one in holdings.held_here(bob.writer)] == [(1, 0)]
     assert [(one.versions, one.alone) for one in holdings.held_here(bob.writer, {ALICE})] == [(1, 1)]
+
+
+def test_a_statement_and_a_portion_cost_the_same_however_much_is_lost(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The form without names then claims nothing about the entries that were not searched."""
+    for limit in ("MISSING_SEARCHED", "BROKEN_NAMED", "LOST_PER_QUERY"):
+        monkeypatch.setattr(holdings, limit, 4)
+    alice, steps = federation.catalogs["alice"], []
+    store = datastores.create_datastore(alice.writer, b"/photos", feed_pb2.MEDIA, 1, {}).feed_id
+    before = alice.reader.head(store).seq
+    for count in (10, 200):
+        versions = put_versions(alice, store, count, [ALICE])
+        holdings.lose(alice.writer, [(store, version) for version in versions])
+        with alice.database.change() as connection:
+            connection.set_progress_handler(step := Mock(return_value=0), 10)
+            holdings.hold(alice.writer, store, [next(holdings.versions_lost(alice.writer))[1]])
+            connection.set_progress_handler(None, 0)
+        steps.append(step.call_count)
+    assert steps[1] < 1.2 * steps[0]
+    stated = alice.database.row("SELECT head_seq, followed_seq FROM holdings WHERE feed_id = ?", store)
+    assert stated == (before, alice.reader.head(store).seq)
 
 
 def test_a_lost_disk_writes_little_however_much_was_on_it(federation: TestFederation) -> None:
@@ -241,7 +265,7 @@ def test_the_owner_fetches_a_lost_version_that_its_writer_does_not_send(federati
     version = store.feed_id, layout.version_id
     holdings.lose(alice.writer, [version])
     assert alice.reader.holders(*version) == [BOB]
-    assert holdings.versions_lost(alice.writer) == [version]
+    assert [*holdings.versions_lost(alice.writer)] == [version]
 
 
 def test_all_lost_files_are_counted_and_those_without_a_copy_named(federation: TestFederation) -> None:

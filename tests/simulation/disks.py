@@ -122,7 +122,8 @@ class Care:
         self._mender._not_before = self.chunk_repair.losses._comparison.due_at = 0.0
         await self._mender.tick(now)
         for _ in range(3):
-            self.chunk_repair._pause.until = 0.0
+            for last in self.chunk_repair._passes.values():
+                last.pause.until = 0.0
             await self.chunk_repair.losses.tick(now)
             await self.chunk_repair.tick(now)
 

@@ -480,6 +480,20 @@ async def test_a_file_is_repaired_onto_nodes_that_have_room_only_together(home: 
     assert [store.status().chunk_count for store in stores] == [2, 2]
 
 
+async def test_a_repair_outlasts_its_first_upload_ticket(home: Home) -> None:
+    chunk, office = encrypt_chunk(bytes(32), bytes(1000)), home.first.office
+    clock, office.clock = office.clock, Mock(wall=Mock(return_value=office.clock.wall() - 86_400))
+
+    async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[int]:
+        office.clock = clock
+        await store(chunk.id, chunk.encrypted)
+        yield len(chunk.encrypted)
+
+    repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, office, Mock(bring=bring))
+    await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted))], [])
+    assert home.first.store.keeps(chunk.id) or home.second.store.keeps(chunk.id)
+
+
 async def test_a_check_leaves_out_the_chunk_that_cannot_be_opened_and_a_move_replaces_it(home: Home) -> None:
     await fill(home.first, 2)
     (bad, path), (whole, _) = (await fill(home.second, 2)).items()

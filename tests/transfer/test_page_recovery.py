@@ -43,12 +43,12 @@ async def test_lists_come_back_also_of_files_that_were_repaired_once(tmp_path: P
     federation.sync()
     assert not alice.writer.unverified_feeds()
     assert not any(alice.reader.page(name) for name in names)
-    assert holdings.versions_lost(alice.writer) == [(store, versions[0])]
+    assert [*holdings.versions_lost(alice.writer)] == [(store, versions[0])]
 
     away = Mock(fetch_pages=AsyncMock(side_effect=Unreachable("bob is off")))
     await PageRecovery(alice, away).tick(0.0)
     assert away.fetch_pages.await_count == 1, "once a round, however many files wait"
-    assert holdings.versions_lost(alice.writer) == [(store, versions[0])]
+    assert [*holdings.versions_lost(alice.writer)] == [(store, versions[0])]
 
     class Provider:
         async def fetch_pages(self, domain: str, _store: bytes, _version: bytes, names: list[bytes]) -> list[bytes]:
@@ -69,7 +69,7 @@ async def test_a_file_is_not_called_lost_while_the_backup_of_its_list_may_come(t
     missing_pages.want_pages(alice.writer)
     nobody: Any = None
     await PageRecovery(alice, nobody).tick(0.0, may_give_up=False)
-    assert (holdings.versions_lost(alice.writer), missing_pages.pages_wanted(alice.reader)) == ([], True)
+    assert ([*holdings.versions_lost(alice.writer)], missing_pages.pages_wanted(alice.reader)) == ([], True)
     await PageRecovery(alice, nobody).tick(0.0)
-    assert holdings.versions_lost(alice.writer) == [(store, version)]
+    assert [*holdings.versions_lost(alice.writer)] == [(store, version)]
     federation.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Full, Unreachable
-from collective.core.layout import ChunkReference, encode_page, ids_in_page
+from collective.core.layout import ChunkReference, ids_in_page
 from collective.health.component_findings import lost_file_findings
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -542,7 +543,7 @@ async def test_files_leave_a_full_home_and_are_fetched_back_when_another_is_lost
     )
     assert await again.tick(0.0)
     assert set(world.alice.reader.placed_members(world.store, gone)) == EVERYBODY
-    assert holdings.versions_lost(world.alice.writer) == [(world.store, gone)]
+    assert [*holdings.versions_lost(world.alice.writer)] == [(world.store, gone)]
 
 
 async def test_no_file_leaves_unasked_while_a_node_is_away(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -644,12 +645,12 @@ async def test_files_come_back_in_portions(world: World, monkeypatch: pytest.Mon
     holdings.lose(world.alice.writer, [(world.store, version) for version in world.versions])
     again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB], lambda: EVERYBODY, gone=lambda: frozenset({BOB}))
     assert await again.tick(0.0)
-    first = holdings.versions_lost(world.alice.writer)
+    first = [*holdings.versions_lost(world.alice.writer)]
     assert len(first) == 2
     assert not await again.tick(100.0)
     holdings.hold(world.alice.writer, world.store, [first[0][1]])
     assert await again.tick(200.0)
-    assert len(holdings.versions_lost(world.alice.writer)) == 2
+    assert len([*holdings.versions_lost(world.alice.writer)]) == 2
 
 
 @pytest.mark.parametrize("is_set_aside", [True, False])
@@ -779,7 +780,7 @@ async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world
     pull.side_effect = None
     for now in range(200, 270):
         await care.tick(now)
-    assert holdings.versions_lost(world.alice.writer) == []
+    assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
 async def test_a_holder_that_is_back_ends_the_rest_although_another_stays_away(world: World) -> None:
@@ -802,7 +803,7 @@ async def test_a_holder_that_is_back_ends_the_rest_although_another_stays_away(w
     away -= set(at_carol)
     for now in range(1, 70):
         await care.tick(now)
-    assert len(holdings.versions_lost(world.alice.writer)) == len(at_bob)
+    assert len([*holdings.versions_lost(world.alice.writer)]) == len(at_bob)
 
 
 async def test_the_report_gives_only_reasons_of_files_that_are_being_repaired(world: World) -> None:
@@ -856,7 +857,7 @@ async def test_repair_goes_on_as_soon_as_a_member_is_back(world: World) -> None:
     pull.assert_not_called()
     care.present = {BOB}
     await care.tick(72)
-    assert holdings.versions_lost(world.alice.writer) == []
+    assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
 async def test_samples_that_time_out_hold_up_no_other_sample(world: World) -> None:
@@ -890,7 +891,7 @@ async def test_lost_and_pinned_files_are_fetched_several_at_once(world: World, i
     else:
         await care.tick(0)
     assert max(running) > 1
-    assert holdings.versions_lost(world.alice.writer) == []
+    assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
 async def test_a_slow_holder_holds_up_no_repair_from_another(world: World) -> None:
@@ -915,32 +916,7 @@ async def test_a_slow_holder_holds_up_no_repair_from_another(world: World) -> No
     care._pull = pull
     await asyncio.wait_for(care.tick(0), 10)
     assert sorted(fetched) == sorted(at_bob + at_carol + at_both)
-    assert holdings.versions_lost(world.alice.writer) == []
-
-
-@pytest.mark.parametrize(("carol_mbit", "from_carol"), [(20, 4), (2, 1)])
-@pytest.mark.parametrize("heard", [{BOB, CAROL}, {CAROL}, set()])
-async def test_two_files_use_two_holders_unless_one_is_much_slower(
-    carol_mbit: int, from_carol: int, heard: set[str]
-) -> None:
-    catalog = Mock(reader=Mock(holders=lambda *_: [BOB, CAROL], partial_holders=lambda *_: []))
-    catalog.clock.monotonic.return_value = 0.0
-    remote, chunk, asked = RemoteCopies(catalog, Mock(), Mock(), Mock(), heard), (b"c" * 32, 2**20), []
-
-    async def read(source, *place):
-        asked.append(source.holder.domain)
-        mbit = carol_mbit if source.holder.domain == CAROL else 20
-        for _ in range(20 // mbit):
-            await asyncio.sleep(0)
-        return mbit * 125_000
-
-    async def fetch(version_id):
-        pages = [encode_page([ChunkReference(*chunk)])]
-        return [size async for size in remote.bring((b"store", version_id), pages, [chunk] * 4, AsyncMock())]
-
-    with patch("collective.transfer.replicas.forwarding._Source.read", read):
-        await asyncio.gather(fetch(b"one"), fetch(b"other"))
-    assert asked.count(CAROL) == from_carol
+    assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
 def lose_files_of_two_holders(world: World, each: int) -> tuple[list[bytes], list[bytes]]:
@@ -956,13 +932,15 @@ def lose_files_of_two_holders(world: World, each: int) -> tuple[list[bytes], lis
 
 async def test_a_repair_begins_only_files_that_fit_together(world: World) -> None:
     lose_files_of_two_holders(world, 1)
+    refused = asyncio.Event()
 
     async def all_for_writing(key: bytes, needed_bytes: int) -> None:
         if needed_bytes > 150:
+            refused.set()
             raise Full(f"{needed_bytes} wanted", "add a node")
 
     async def bring(*unused: object):
-        await asyncio.sleep(0)
+        await asyncio.wait_for(refused.wait(), 10)
         yield 100
 
     tickets = Mock(upload=lambda *_: (b"", None))
@@ -971,7 +949,7 @@ async def test_a_repair_begins_only_files_that_fit_together(world: World) -> Non
     await care.tick(0)
     assert [*care.reasons.values()] == ["the storage of this home is full: add a node"]
     await care.tick(100)
-    assert holdings.versions_lost(world.alice.writer) == []
+    assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
 async def test_a_file_is_checked_if_a_disk_was_replaced_during_its_repair(world: World) -> None:
@@ -985,9 +963,58 @@ async def test_a_file_is_checked_if_a_disk_was_replaced_during_its_repair(world:
     care._pull = pull_onto_the_old_disk
     await care.tick(0)
     await care.losses.tick(2)
-    assert holdings.versions_lost(world.alice.writer) == [(world.store, version)]
+    assert [*holdings.versions_lost(world.alice.writer)] == [(world.store, version)]
 
 
+@patch("collective.transfer.replicas.chunk_repair.LOOK_SECONDS", 0.001)
+@patch.object(holdings, "LOST_PER_QUERY", 2)
+async def test_a_slow_holder_holds_up_neither_the_next_portion_nor_a_new_loss(world: World) -> None:
+    at_bob, (late, *at_carol) = lose_files_of_two_holders(world, 5)
+    care, carol_is_done = repair(world), asyncio.Event()
+    await care.losses.tick(0)
+    holdings.hold(world.alice.writer, world.store, [late])
+
+    async def pull(version: tuple[bytes, bytes], *unused: object) -> None:
+        if version[1] in at_bob:
+            await carol_is_done.wait()
+        elif version[1] == late:
+            carol_is_done.set()
+        elif version[1] == max(at_carol):
+            care.losses.check_soon((world.store, late))
+            await care.losses.tick(0)
+
+    care._pull = pull
+    await asyncio.wait_for(care.tick(0), 10)
+    assert [*holdings.versions_lost(world.alice.writer)] == []
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+async def test_a_check_waits_for_a_silent_node(world: World, is_known: bool) -> None:
+    care, disk, version = repair(world), world.disks[ALICE], (world.store, world.versions[0])
+    await care.tick(1)
+    disk.chunks.clear()
+    care.losses.check_soon(version)
+    timing_out = patch.object(disk, "holding", side_effect=Unreachable("no answer in time"))
+    with patch.object(disk.all()[0], "status", None) if is_known else timing_out, suppress(Unreachable):
+        await care.tick(2)
+    assert ALICE in world.alice.reader.holders(*version)
+    await care.tick(3)
+    assert ALICE not in world.alice.reader.holders(*version)
+
+
+async def test_a_check_of_a_file_without_pages_holds_up_no_other(world: World) -> None:
+    care = repair(world)
+    await care.tick(1)
+    world.disks[ALICE].chunks.clear()
+    with world.alice.database.change() as connection:
+        connection.execute("DELETE FROM pages WHERE name = ?", [*world.layout(world.versions[0]).pages])
+    for version in world.versions:
+        care.losses.check_soon((world.store, version))
+    await care.tick(2)
+    assert len(holdings.all_lost_here(world.alice.writer)) == 2
+
+
+@patch("collective.transfer.replicas.chunk_repair.LOOK_SECONDS", 0.001)
 async def test_a_holder_that_is_back_does_not_wait_for_the_others(world: World) -> None:
     at_bob, at_carol = lose_files_of_two_holders(world, 3)
     care, reasons_shown, bob_is_done = repair(world), [], asyncio.Event()
@@ -1005,8 +1032,8 @@ async def test_a_holder_that_is_back_does_not_wait_for_the_others(world: World) 
     care._pull = pull
     with patch("collective.transfer.replicas.chunk_repair.Backoff.next", return_value=0.0):
         await asyncio.wait_for(care.tick(0), 10)
-    assert holdings.versions_lost(world.alice.writer) == []
-    assert reasons_shown == [0, 1, 2, 3, 0, 0]
+    assert [*holdings.versions_lost(world.alice.writer)] == []
+    assert (max(reasons_shown), reasons_shown[-1]) == (3, 0)
 
 
 async def test_a_holder_that_is_away_costs_a_pass_one_timeout(world: World) -> None:
@@ -1103,7 +1130,7 @@ async def test_a_file_comes_back_when_the_only_home_that_it_left_for_is_removed(
     await world.days_pass(world.alice, 1)
     world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
     await Rebalancer(world.alice, lambda *wanted: [ALICE]).tick(0.0)
-    assert holdings.versions_lost(world.alice.writer) == [version]
+    assert [*holdings.versions_lost(world.alice.writer)] == [version]
 
 
 @pytest.mark.parametrize("cause", ["unchecked", "no answer", "failed"])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Sequence, Set
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence, Set
 
 from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
@@ -18,7 +19,8 @@ from collective.wire import feed_pb2
 EXCEPTIONS_INLINE = 64  # in the form for readers that know no names
 NAMES_PER_STATEMENT = 16_384  # 300 KiB of an entry
 BROKEN_NAMED = 256  # in that form, of what this home wrote: each statement repeats them
-LOST_PER_QUERY = 16_384  # each query sorts them all
+MISSING_SEARCHED = 4096  # for the exceptions of that form: 7 ms of the writer thread for each statement
+LOST_PER_QUERY = 1024  # a repair keeps so many in memory for each holder
 ANY_NUMBER = 1 << 30  # of copies
 FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
 
@@ -35,12 +37,13 @@ STATED_HERE = (
     "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
     " AND s.version_id = v.version_id), v.writer = ?1)"
 )
-# whether a member holds a version v: not this home (?1), nor one in the JSON list ?2
-HELD_ELSEWHERE = (
-    "EXISTS (SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
+_OTHER_HOLDERS = (
+    "FROM copies c JOIN members o ON o.domain = c.domain AND NOT o.removed WHERE c.feed_id = v.feed_id"
     " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1"
-    " AND c.domain NOT IN (SELECT value FROM json_each(?2)))"
 )
+_HELD_BY_OTHERS = f"SELECT 1 {_OTHER_HOLDERS}"
+# whether a member holds a version v: not this home (?1), nor one in the JSON list ?2
+HELD_ELSEWHERE = f"EXISTS ({_HELD_BY_OTHERS} AND c.domain NOT IN (SELECT value FROM json_each(?2)))"
 # whether a version v is placed on this home (?1)
 PLACED_HERE = (
     "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
@@ -67,10 +70,11 @@ _STATED_LOST_HERE = _LOST_IF.format(
     " AND s.held = 0"
 )
 # What a third home got while the owner had no room counts as lost at the owner: its writer may be gone by now.
-_LOST_HERE = _LOST_IF.format(
+_COUNTS_AS_LOST = (
     "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
 )
+_LOST_HERE = _LOST_IF.format(_COUNTS_AS_LOST)
 
 
 def put_pages(writer: FeedWriter, names_and_pages: dict[bytes, bytes]) -> None:
@@ -222,17 +226,20 @@ def _add_unnamed(
     home wrote counts whatever the head; of it the first broken versions are exceptions.
     """
     broken = sorted((_broken(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
+    key = writer.own_domain, holding.feed_id
+    query = "SELECT seq FROM missing_copies WHERE domain = ? AND feed_id = ? ORDER BY seq LIMIT 1 OFFSET ?"
+    limit = writer.database.value(query, *key, MISSING_SEARCHED + len(new)) or head.seq + 1
     rows = writer.database.rows(
         "SELECT m.version_id, m.seq FROM missing_copies m JOIN versions v USING (feed_id, version_id)"
-        " WHERE m.domain = ? AND m.feed_id = ? AND v.writer <> m.domain ORDER BY m.seq LIMIT ?",
-        writer.own_domain,
-        holding.feed_id,
+        " WHERE m.domain = ? AND m.feed_id = ? AND m.seq < ? AND v.writer <> m.domain ORDER BY m.seq LIMIT ?",
+        *key,
+        limit,
         EXCEPTIONS_INLINE + 1 + len(new),
     )
     missing = [(version, seq) for version, seq in rows if version not in new]
     holding.head.CopyFrom(head)
-    if len(missing) > EXCEPTIONS_INLINE:
-        limit = missing[EXCEPTIONS_INLINE][1]
+    limit = missing[EXCEPTIONS_INLINE][1] if len(missing) > EXCEPTIONS_INLINE else limit
+    if limit <= head.seq:
         holding.head.seq = limit - 1
         holding.head.hash = writer.reader.entry_hash(holding.feed_id, limit - 1) or b""  # a snapshot stands for it
         missing = [pair for pair in missing if pair[1] < limit]
@@ -277,28 +284,36 @@ def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
     return set(writer.database.rows(f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE}", writer.own_domain))
 
 
-_HELD_BY_OTHERS = (
-    "SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
-    " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1"
-)
-_TO_FETCH = (
-    f"FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
+_WHERE_WANTED = (
+    "CROSS JOIN datastores d ON d.feed_id = v.feed_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
     f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)"
     " AND v.writer NOT IN (SELECT value FROM json_each(?2))))"
 )
+_TO_FETCH = f"FROM {_LOST_HERE} {_WHERE_WANTED}"
 
 
-def versions_lost(writer: FeedWriter, left_out: int = 0, away: Set[str] = frozenset()) -> list[tuple[bytes, bytes]]:
-    """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
-    They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there, or
-    the writer is `away`. `LOST_PER_QUERY` at most, without the first `left_out`. Not for event loops."""
-    return writer.database.rows(
-        f"SELECT v.feed_id, v.version_id {_TO_FETCH} ORDER BY NOT EXISTS ({_HELD_BY_OTHERS}), v.seq LIMIT ?3 OFFSET ?4",
-        writer.own_domain,
-        json.dumps(sorted(away)),
-        LOST_PER_QUERY,
-        left_out,
+def versions_lost(
+    writer: FeedWriter, holder: str | None = None, away: Set[str] = frozenset()
+) -> Iterator[tuple[bytes, bytes]]:
+    """(store, version) that are to be here, are not whole, and are wanted from other holders: what this home wrote, and
+    in its own DataStores what the writer does not send: lost or unnamed there, or the writer is `away`.
+    `holder`: only what that member holds; "": what none holds. Not for event loops."""
+    query = (
+        "SELECT m.feed_id, m.seq, m.version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id)"
+        f" {_WHERE_WANTED} AND m.domain = ?1 AND (m.feed_id, m.seq, m.version_id) > (?4, ?5, ?6)"
+        f" AND (?3 IS NULL OR (?3 <> '') = EXISTS ({_HELD_BY_OTHERS} AND ?3 IN ('', c.domain)))"
+        f" AND EXISTS ({_COUNTS_AS_LOST}) ORDER BY 1, 2, 3 LIMIT {LOST_PER_QUERY}"
     )
+    rows = [(b"", 0, b"")]
+    while rows := writer.database.rows(query, writer.own_domain, json.dumps(sorted(away)), holder, *rows[-1]):
+        yield from ((store_id, version_id) for store_id, _, version_id in rows)
+
+
+def count_lost_by_holder(writer: FeedWriter, away: Set[str]) -> Counter[str]:
+    """How many `versions_lost` there are for each holder. Not for event loops."""
+    query = f"SELECT (SELECT coalesce(group_concat(c.domain), '') {_OTHER_HOLDERS}), count(*) {_TO_FETCH} GROUP BY 1"
+    rows = writer.database.rows(query, writer.own_domain, json.dumps(sorted(away)))
+    return sum((Counter(dict.fromkeys(holders.split(","), count)) for holders, count in rows), Counter())
 
 
 def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[bytes, bytes]]]:

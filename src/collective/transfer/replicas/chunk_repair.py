@@ -4,8 +4,8 @@ node sets a chunk aside --status--> versions that list it are stated as exceptio
     placed here: the home that sent them offers them again (*repair*), what is there is not sent twice
     written here: pulled from a member that holds them, chunk by chunk, encrypted, then stated as whole again
 
-A home's downlink is several times a friend's uplink, so each holder has a queue of its own, and several are served at
-once. A version is in the queues of all its holders, and the first to reach it fetches it.
+A home's downlink is several times a friend's uplink, so each holder has a queue of its own, with its own passes and
+rests. A version is in the queues of all its holders, and the first to reach it fetches it.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import asyncio
 import contextlib
 import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from dataclasses import dataclass, field
+from functools import partial
 from weakref import WeakValueDictionary
 
 from collective.catalog import Catalog, holdings
@@ -24,17 +25,17 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
-from collective.core.tasks import is_set_within, run_all
+from collective.core.tasks import end_all
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.absent_nodes import members_with_only_silent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
-from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.transfer.replicas.forwarding import HOLDERS_AT_ONCE, RemoteCopies
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
-HOLDERS_AT_ONCE = 4  # leaves a film that is watched meanwhile a fifth of the downlink
+LOOK_SECONDS = 1.0  # between two looks at the idle queues while others are served
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
 RETRY_SECONDS = (1.0, 60.0)  # the first and the longest pause before a sample
@@ -44,32 +45,44 @@ LOGGED_FAILURES, KEPT_FAILURES = 10, 256  # of a pass
 
 @dataclass
 class _Pass:
-    """One attempt at each lost version. The more of them fail, the later the next pass begins, unless a sample of the
-    failures succeeds before: a home may wait for weeks with a whole library lost."""
+    """One attempt at each version of a queue. The more of them fail, the later the next pass begins, unless a sample of
+    the failures succeeds before: a home may wait for weeks with a whole library lost."""
 
-    waiting: set[Version] = field(default_factory=set)
-    queues: dict[str, deque[Version]] = field(default_factory=dict)  # by holder; "" for versions without one
-    is_listed: bool = False  # no version follows those that wait
+    rest: Backoff = field(default_factory=Backoff)  # until the next pass, which inherits it
+    pause: Backoff = field(default_factory=lambda: Backoff(*RETRY_SECONDS))  # likewise, until the next attempt
     failures: int = 0
-    failed: set[Version] = field(default_factory=set)  # of the portion in the queues
-    samples: list[Version] = field(default_factory=list)  # each holder's first failure; the 1st, 2nd, 4th … of all
+    samples: deque[Version] = field(default_factory=deque)  # each holder's first failure; the 1st, 2nd, 4th … of all
     sampled_holders: set[str] = field(default_factory=set)
 
-    def note_failure(self, version: Version, holders: list[str]) -> None:
-        self.failures += 1
-        self.failed.add(version)
-        if not self.sampled_holders.issuperset(holders):
-            self.sampled_holders.update(holders)
-            self.samples.insert(0, version)  # the others may each wait for a timeout
-        elif self.failures.bit_count() == 1:
-            self.samples.append(version)
 
-    def retry(self, versions: Iterable[Version]) -> None:
-        """Those of them that failed wait again."""
-        again = self.failed.intersection(versions)
-        self.failed -= again
-        self.failures -= len(again)
-        self.waiting |= again
+async def fetch_and_hold(
+    catalog: Catalog,
+    versions: Iterable[tuple[Version, int]],
+    fetch: Callable[[Version, contextlib.AsyncExitStack], Awaitable[int]],
+    on_failure: Callable[[Version, CollectiveError], None],
+) -> dict[Version, int]:
+    """Fetch each (version, size) as `ChunkRepair.fetch` does; the bytes fetched of those that are whole now. They are
+    stated together: a hundred thousand photos would else take as many entries."""
+    whole, received_bytes = dict[Version, int](), 0
+
+    async def fetch_one(version: Version) -> None:
+        nonlocal received_bytes
+        try:
+            whole[version] = await fetch(version, needing)
+            received_bytes += whole[version]
+        except CollectiveError as error:
+            on_failure(version, error)
+
+    async with contextlib.AsyncExitStack() as needing:
+        await fetch_each(versions, fetch_one, lambda: received_bytes, catalog.clock)
+        for store_id, (*group,) in itertools.groupby(sorted(whole), lambda version: version[0]):
+            try:
+                await catalog.change(holdings.hold, store_id, [id_ for _, id_ in group])
+            except CollectiveError as error:
+                for version in group:
+                    del whole[version]
+                    on_failure(version, error)
+    return whole
 
 
 @dataclass
@@ -87,144 +100,104 @@ class ChunkRepair:
     _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
     _reserved_bytes: int = 0  # that the fetches under way have yet to store
     _reserving: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _pass: _Pass = field(default_factory=lambda: _Pass(is_listed=True))
-    _rest: Backoff = field(default_factory=Backoff)  # between two passes
-    _pause: Backoff = field(default_factory=lambda: Backoff(*RETRY_SECONDS))  # between two attempts at a version
-    _samples: deque[Version] = field(default_factory=deque)  # that are due
-    _none_lost_at: object = None  # the catalogue's change counter, and who was away
+    _passes: dict[str, _Pass] = field(default_factory=dict)  # each holder's last; "" for versions without one
+    _lengths: dict[str, int] = field(default_factory=dict)  # of the queues that are not empty
+    _silent: Set[str] = frozenset()  # members that cannot send what they wrote
+    _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(HOLDERS_AT_ONCE))
+    _taken: set[Version] = field(default_factory=set)  # by a queue, until they are stated
+    _count_pause: Backoff = field(default_factory=Backoff)
+    _counted_at: object = None  # the catalogue's change counter, and who was away
 
     def __post_init__(self) -> None:
         self.losses = LossDetector(self.catalog, self.nodes)
 
     async def tick(self, now: float) -> None:
-        """Try the next portion of the lost versions, which may take days. After the last one, retry the samples until
-        the next pass is due. `now` in monotonic seconds."""
-        if self.catalog.writer.own_feed_is_unverified():
-            return  # nothing can be stated now
-        state, current = (self.catalog.reader.change_counter(), frozenset(self.away)), self._pass
-        if state == self._none_lost_at:
-            return
-        if current.is_listed and not current.waiting:
-            if not await self._is_pass_due(now):
-                return
-            self._pass = current = _Pass()
-        if not current.waiting:
-            away = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
-            lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures, away)
-            current.queues = await asyncio.to_thread(self._by_holder, lost) if lost else {}
-            current.waiting, current.failed = set(lost), set()
-            current.is_listed = len(lost) < holdings.LOST_PER_QUERY
-            if not lost and not current.failures:
-                self._none_lost_at = state
-                self.reasons.clear()
-        began = self.catalog.clock.monotonic()
-        await self._serve_queues(current)
-        ended = now + self.catalog.clock.monotonic() - began
-        self._rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
-
-    async def _serve_queues(self, current: _Pass) -> None:
-        """Until all are empty. That may take days, so one that ends early samples its failures meanwhile, and takes
-        them up again when a sample succeeds."""
-        slots, all_done = asyncio.Semaphore(HOLDERS_AT_ONCE), asyncio.Event()
-        busy = {holder for holder, queue in current.queues.items() if queue}
-
-        async def has_recovered(failed: list[Version]) -> bool:
-            pause = Backoff(*RETRY_SECONDS)
-            for sample in itertools.cycle(failed):
-                if await is_set_within(all_done, pause.next()):
-                    break
-                async with slots:
-                    if await self._make_some_whole(_Pass({sample}), deque([sample])):
-                        return True
-            return False
-
-        async def serve(holder: str) -> None:
-            queue = current.queues[holder]
-            while versions := list(queue):
-                busy.add(holder)
-                while queue and not self.catalog.writer.own_feed_is_unverified():
-                    async with slots:
-                        await self._make_some_whole(current, queue)
-                busy.remove(holder)
-                if not busy:
-                    all_done.set()
-                failed = [version for version in versions if version in current.failed]
-                if queue or not await has_recovered(failed):
+        """Serve each queue when it is due, until all are idle, which may take days. `now` in monotonic seconds."""
+        clock, serving = self.catalog.clock, dict[str, asyncio.Task[None]]()
+        offset = now - clock.monotonic()
+        try:
+            while not self.catalog.writer.own_feed_is_unverified():  # else nothing can be stated
+                await self._count(now)
+                for holder in sorted(self._lengths.keys() - serving.keys()):
+                    serving[holder] = asyncio.create_task(self._serve(holder, now))
+                if serving:
+                    await asyncio.wait(serving.values(), timeout=LOOK_SECONDS)
+                for holder in [holder for holder, task in serving.items() if task.done()]:
+                    serving.pop(holder).result()
+                if not serving:
                     return
-                current.retry(failed)
-                queue.extend(failed)
+                now = offset + clock.monotonic()
+        finally:
+            await end_all([*serving.values()])
 
-        await run_all(map(serve, current.queues))
+    async def _count(self, now: float) -> None:
+        """In the catalogue, since adoption, page recovery and placement add to what is lost too."""
+        state, began = (self.catalog.reader.change_counter(), frozenset(self.away)), self.catalog.clock.monotonic()
+        if state != self._counted_at and self._count_pause.is_over(now):
+            self._silent = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
+            self._lengths = await asyncio.to_thread(holdings.count_lost_by_holder, self.catalog.writer, self._silent)
+            self._counted_at = state
+            if self._lengths:
+                self._count_pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
+            else:
+                self.reasons.clear()
+                self._passes.clear()
 
-    def _by_holder(self, versions: list[Version]) -> dict[str, deque[Version]]:
-        queues: dict[str, deque[Version]] = {}
-        for version in versions:
-            for holder in self.catalog.reader.holders(*version) or [""]:
-                queues.setdefault(holder, deque()).append(version)
-        return queues
+    async def _serve(self, holder: str, now: float) -> None:
+        """Make a pass if the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
+        writer, began = self.catalog.writer, self.catalog.clock.monotonic()
+        last, losses = self._passes.setdefault(holder, _Pass()), (self.losses.statements, self._lengths[holder])
+        if not last.pause.is_over(now, (losses, frozenset(self.present))):
+            return
+        last.pause.begin(now)
+        if not last.rest.is_over(now, (losses, missing_pages.pages_wanted(self.catalog.reader))):
+            await self._make_some_whole(_Pass(), untried := last.samples.copy())
+            last.samples.rotate(len(untried))
+            if all(holdings.is_missing_here(writer, sample) for sample in last.samples):
+                return
+        current, lost = _Pass(last.rest, last.pause), holdings.versions_lost(writer, holder, self._silent)
+        while portion := await asyncio.to_thread(deque, itertools.islice(lost, holdings.LOST_PER_QUERY)):
+            while portion:
+                await self._make_some_whole(current, portion)
+        self._passes[holder] = current
+        ended = now + self.catalog.clock.monotonic() - began
+        current.rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
 
-    async def _is_pass_due(self, now: float) -> bool:
-        """Whether the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
-        if not self._pass.failures:
-            self._pause.reset()
-        if self._pause.is_over(now, (self.losses.statements, frozenset(self.present))) or not self._pass.failures:
-            began = self.catalog.clock.monotonic()
-            # counted there, since adoption, page recovery and placement add to what is lost too
-            held_by_others, *_ = await asyncio.to_thread(holdings.count_lost, self.catalog.writer, 0)
-            self._pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
-            if self._rest.is_over(
-                now, (self.losses.statements, held_by_others, missing_pages.pages_wanted(self.catalog.reader))
-            ):
-                return True
-            self._samples = self._samples or deque(self._pass.samples)
-        return await self._make_some_whole(_Pass(set(self._samples)), self._samples)
-
-    async def _make_some_whole(self, current: _Pass, queue: deque[Version]) -> bool:
-        """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
-        with a hundred thousand photos would else write as many entries."""
-        clock, whole = self.catalog.clock, dict[bytes, list[bytes]]()  # by DataStore
-        began, needing, received_bytes = clock.monotonic(), contextlib.AsyncExitStack(), 0
-        earlier = list(self.reasons)
+    async def _make_some_whole(self, current: _Pass, versions: deque[Version]) -> None:
+        """Take and fetch versions for a moment."""
+        clock, earlier = self.catalog.clock, list(self.reasons)
 
         def due() -> Iterator[tuple[Version, int]]:
-            while queue and clock.monotonic() - began < TOGETHER_SECONDS:
-                if (version := queue.popleft()) not in current.waiting:
-                    continue
-                current.waiting.remove(version)
-                if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
+            began = clock.monotonic()
+            while versions and clock.monotonic() - began < TOGETHER_SECONDS:
+                version = versions.popleft()  # the list may be days old
+                if version not in self._taken and holdings.is_missing_here(self.catalog.writer, version):
+                    self._taken.add(version)
+                    taken.callback(self._taken.remove, version)
                     yield version, self.catalog.reader.layout(*version).size_bytes
 
-        async def fetch(version: Version) -> None:
-            nonlocal received_bytes
-            try:
-                size_bytes = await self.fetch(version, needing, current.sampled_holders.intersection(self.away))
-                received_bytes += size_bytes
-                whole.setdefault(version[0], []).append(version[1])
-                self.reasons.pop(version, None)
-            except Full as error:  # its message differs for each file
-                self._failed(current, version, f"the storage of this home is full: {error.hint or error.message}")
-            except CollectiveError as error:
-                self._failed(current, version, error.message)
+        def fetch(version: Version, needing: contextlib.AsyncExitStack) -> Awaitable[int]:
+            return self.fetch(version, needing, current.sampled_holders.intersection(self.away))
 
-        async with needing:
-            await fetch_each(due(), fetch, lambda: received_bytes, clock)
-            for store_id, version_ids in whole.items():
-                await self.catalog.change(holdings.hold, store_id, version_ids)
-        if received_bytes and earlier:
-            self._forget_reasons(earlier, [(store_id, ids[-1]) for store_id, ids in whole.items()])
-        return bool(whole)
-
-    def _forget_reasons(self, failed: list[Version], fetched: list[Version]) -> None:
-        """Why a version failed is outdated once another has come from the same holders."""
-        holders = self.catalog.reader.holders
-        working = [{*holders(*version)} - {self.catalog.own_domain} for version in fetched]
-        for version in failed:
-            if {*holders(*version)} in working:
+        async with self._slots, contextlib.AsyncExitStack() as taken:
+            whole = await fetch_and_hold(self.catalog, due(), fetch, partial(self._failed, current))
+        # why a version failed is outdated once another has come from the same holders
+        holders, fetched = self.catalog.reader.holders, [version for version in whole if whole[version]]
+        working = {*holders(*fetched[-1])} - {self.catalog.own_domain} if earlier and fetched else None
+        for version in earlier:
+            if version in whole or (working and {*holders(*version)} == working):
                 self.reasons.pop(version, None)
 
-    def _failed(self, current: _Pass, version: Version, reason: str) -> None:
-        reader = self.catalog.reader
-        current.note_failure(version, reader.holders(*version) or reader.partial_holders(*version))
+    def _failed(self, current: _Pass, version: Version, error: CollectiveError) -> None:
+        reader, reason = self.catalog.reader, error.message
+        if isinstance(error, Full):  # its message differs for each file
+            reason = f"the storage of this home is full: {error.hint or error.message}"
+        current.failures += 1
+        if unsampled := {*(reader.holders(*version) or reader.partial_holders(*version))} - current.sampled_holders:
+            current.sampled_holders |= unsampled
+            current.samples.appendleft(version)  # the others may each wait for a timeout
+        elif current.failures.bit_count() == 1:
+            current.samples.append(version)
         if self.reasons.get(version) != reason and current.failures <= LOGGED_FAILURES:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
         self.reasons[version] = reason
@@ -249,9 +222,10 @@ class ChunkRepair:
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
         """Bring chunks from other homes to own nodes, filling one after the other. The simulation has its own way."""
         size_bytes = sum(size for _, size in lacking)
-        signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
+            # a ticket for the whole file would end too early on a thin line, or with any right that is withdrawn
+            signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], len(encrypted))
             while len(nodes) > 1:
                 with contextlib.suppress(Full, Misconfigured):  # a broken inode cannot be replaced
                     return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)

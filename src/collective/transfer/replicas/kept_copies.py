@@ -12,19 +12,19 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
-from collective.catalog import Catalog, DataStore, holdings
+from collective.catalog import Catalog, DataStore
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
 from collective.catalog.retention.pins import Pinned, missing_versions, pinned, search_state
+from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import MIB, by_size
 from collective.core.tasks import end_all
-from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
-from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.chunk_repair import ChunkRepair, fetch_and_hold
 from collective.transfer.time_slices import by_count
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
@@ -95,33 +95,21 @@ class KeptCopies:
 
     async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
         """Bring versions (id, size) here and state them in one entry, or keep the reason why that does not work now."""
-        whole, needing, absent = [], AsyncExitStack(), set[str]()
-        received_bytes = 0
+        absent: set[str] = set()
 
-        async def fetch(version_id: bytes) -> None:
-            nonlocal received_bytes
-            try:
-                for names in by_count(missing_pages(self.catalog.reader, store_id, version_id), PAGES_PER_CALL):
-                    if not await self.fetch_pages(store_id, version_id, names, absent):
-                        absent.difference_update(self.repair.present)  # one late answer fails no other file
-                        raise Unreachable("no home that has the file sent the list of its chunks")
-                size_bytes = await self.repair.fetch((store_id, version_id), needing)
-                received_bytes += size_bytes
-                whole.append(version_id)
-                self.reasons.pop(version_id, None)
-            except CollectiveError as error:
-                self._failed(version_id, error)
+        async def fetch(version: Version, needing: AsyncExitStack) -> int:
+            for names in by_count(missing_pages(self.catalog.reader, *version), PAGES_PER_CALL):
+                if not await self.fetch_pages(*version, names, absent):
+                    absent.difference_update(self.repair.present)  # one late answer fails no other file
+                    raise Unreachable("no home that has the file sent the list of its chunks")
+            return await self.repair.fetch(version, needing)
 
-        async with needing:
-            await fetch_each(versions, fetch, lambda: received_bytes, self.catalog.clock)
-            try:
-                if whole:
-                    await self.catalog.change(holdings.hold, store_id, whole)
-            except CollectiveError as error:
-                for version_id in whole:
-                    self._failed(version_id, error)
+        wanted = (((store_id, version_id), size_bytes) for version_id, size_bytes in versions)
+        for _, version_id in await fetch_and_hold(self.catalog, wanted, fetch, self._failed):
+            self.reasons.pop(version_id, None)
 
-    def _failed(self, version_id: bytes, error: CollectiveError) -> None:
+    def _failed(self, version: Version, error: CollectiveError) -> None:
+        _, version_id = version
         if self.reasons.get(version_id) != error.message:
             self._failures.warning("pin.failed", version=version_id.hex(), reason=error.message)
         self.reasons[version_id] = error.message
