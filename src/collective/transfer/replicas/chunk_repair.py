@@ -36,7 +36,7 @@ from collective.transfer.replicas.forwarding import HOLDERS_AT_ONCE, RemoteCopie
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
 LOOK_SECONDS = 1.0  # between two looks at the idle queues while others are served
-TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
+TOGETHER_SECONDS = 10.0  # the files fetched within it share a journal entry; then the window opens anew
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
 RETRY_SECONDS = (1.0, 60.0)  # the first and the longest pause before a sample
 COUNT_PAUSE_FACTOR = 50  # the lost versions are counted again after so many times as long as that took, at least
