@@ -159,8 +159,7 @@ class ChunkRepair:
         while portion := await asyncio.to_thread(deque, itertools.islice(lost, holdings.LOST_PER_QUERY)):
             while portion:
                 await self._make_some_whole(current, portion)
-        self._passes[holder] = current
-        ended = now + self.catalog.clock.monotonic() - began
+        self._passes[holder], ended = current, now + self.catalog.clock.monotonic() - began
         current.rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
 
     async def _make_some_whole(self, current: _Pass, versions: deque[Version]) -> None:

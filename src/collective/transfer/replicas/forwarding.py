@@ -98,10 +98,9 @@ class RemoteCopies:
         size. Raises: Unreachable with each holder's reason, what `store` raises."""
         domains, clock = self.holders(version, partial_too=True), self.catalog.clock
         holders = [Holder(domain, *version, self.provider, self.connections, clock) for domain in domains]
-        whole = self.holders(version) if len(holders) > 1 else []
+        whole = self.holders(version) if len(holders) > 1 else domains
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
-        largest_bytes = max((size for _, size in chunks), default=0)
-        buffer = memoryview(bytearray(min(largest_bytes, MAX_ENCRYPTED_CHUNK_BYTES)))
+        buffer = memoryview(bytearray(min(max((size for _, size in chunks), default=0), MAX_ENCRYPTED_CHUNK_BYTES)))
         may_stripe = True  # until a chunk is broken: then it has to show whose copy that is
         for id_, size in chunks:
             chunk = _Chunk((id_, page_of[id_], pages[page_of[id_]]), buffer[:size])
