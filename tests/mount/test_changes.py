@@ -151,16 +151,18 @@ def test_each_thread_looks_up_a_file_once_whose_name_turned_out_stale(names: Mem
     old, new = names.make_file(b"log.1", b"old"), names.make_file(b"log", b"new")
     cache = KernelCache(names, 5.0)
     cache.add(names.get(old), 0.0, ROOT_INO, b"log")
-    assert not cache.note_lookup(old, 7, 0.0)
+    assert not cache.needs_lookup(old, 7, 0.0)
     if request_kind == "lookup":
         cache.add(names.get(new), 1.0, ROOT_INO, b"log")
     elif request_kind == "listing":
         cache.add_entries([(1, b"log", names.get(new))], 1.0, ROOT_INO)
     else:
         cache.removed((ROOT_INO, b"log"), new, 1.0)
-    assert [cache.note_lookup(old, thread, 2.0) for thread in (7, 8, 7)] == [True, True, False]
-    assert not cache.note_lookup(new, 7, 2.0)
-    assert not cache.note_lookup(old, 9, 7.0)
+    assert cache.needs_lookup(old, 7, 2.0)
+    cache.note_lookup(old, 7)
+    assert [cache.needs_lookup(old, thread, 2.0) for thread in (8, 7)] == [True, False]
+    assert not cache.needs_lookup(new, 7, 2.0)
+    assert not cache.needs_lookup(old, 9, 7.0)
 
 
 def test_what_the_kernel_hears_while_something_is_taken_back_stays_told(names: MemoryNames) -> None:

@@ -128,7 +128,7 @@ class FileSystem:
             if self.again.keeps(thread, node):
                 break
             node = self._view.lookup(parent_ino, name)
-        self._kernel_cache.note_lookup(node.ino, thread, self._now())
+        self._kernel_cache.note_lookup(node.ino, thread)
         return self._note_cached(self._files.as_read(node), parent_ino, name)
 
     def readlink(self, ino: int, thread: int = 0) -> bytes:
@@ -338,7 +338,8 @@ class FileSystem:
                     await self._files.drop_name(Invalidation(*other), holds_inode=holds_inode)
                 is_stale = True
         # Only where the content would be lost: an NFS server passes ESTALE on to programs that have the file open.
-        if flags & os.O_TRUNC and self._kernel_cache.note_lookup(ino, thread, self._now()):
+        if flags & os.O_TRUNC and self._kernel_cache.needs_lookup(ino, thread, self._now()):
+            self._kernel_cache.note_lookup(ino, thread)  # a retry through /proc/self/fd or a bind mount sends none
             is_stale = True
         if is_stale:
             raise OSError(errno.ESTALE, "the name stands for another file since")

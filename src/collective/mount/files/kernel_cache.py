@@ -44,6 +44,14 @@ class Invalidation:
     stale_for: int | None = field(default=None, compare=False)
 
 
+@dataclass(frozen=True, slots=True)
+class _NameLoss:
+    """A cached name of an inode turned out to be stale."""
+
+    noticed_at: float
+    revalidated_by: set[int] = field(default_factory=set)  # thread ids
+
+
 class KernelCache:
     """The answers given within the last `timeout_seconds`.
 
@@ -65,8 +73,7 @@ class KernelCache:
         self._earlier_names = BoundedMap[int, list[Entry]](MAXIMUM_CACHED)  # ino -> its entries before that one
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
         self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
-        # ino -> when a name of it turned out to be stale, and the threads that have looked it up since
-        self._lost_a_name = BoundedMap[int, tuple[float, set[int]]](MOST_REPLACED)
+        self._lost_a_name = BoundedMap[int, _NameLoss](MOST_REPLACED)  # by ino
 
     def __len__(self) -> int:
         return len(self._nodes) + len(self._entries)
@@ -92,7 +99,7 @@ class KernelCache:
                 nodes.move_to_end(ino)
             nodes[ino] = (node, now, parent_ino)
             if (before := entries.pop(entry, None)) and before[0] != ino:
-                self._lost_a_name[before[0]] = now, set()
+                self._lost_a_name[before[0]] = _NameLoss(now)
             entries[entry] = (ino, now)
             if name_of.setdefault(ino, entry) != entry:
                 self._add_name(ino, entry)
@@ -108,7 +115,7 @@ class KernelCache:
     def _put_entry(self, entry: Entry, ino: int, now: float) -> None:
         entries = self._entries
         if (before := entries.pop(entry, None)) and before[0] != ino:
-            self._lost_a_name[before[0]] = now, set()
+            self._lost_a_name[before[0]] = _NameLoss(now)
         entries[entry] = (ino, now)
         if self._name_of.setdefault(ino, entry) != entry:
             self._add_name(ino, entry)
@@ -131,7 +138,7 @@ class KernelCache:
     def removed(self, entry: Entry, ino: int, now: float) -> None:
         """The kernel has dropped a name, which belonged to `ino` by then."""
         if (cached := self._take_entry(entry)) and cached[0] != ino:
-            self._lost_a_name[cached[0]] = now, set()
+            self._lost_a_name[cached[0]] = _NameLoss(now)
 
     def changed_here(self, ino: int) -> None:
         """The kernel asked for a change of this inode, and will ask again for its attributes."""
@@ -146,7 +153,7 @@ class KernelCache:
             if cached is not None:
                 may_be_stale = cached[1] < self._certain_since(source[0]) or cached[0] in self._lost_a_name
                 if may_be_stale and self._entry(*entry) != cached[0]:
-                    self._lost_a_name[cached[0]] = now, set()
+                    self._lost_a_name[cached[0]] = _NameLoss(now)
                 self._put_entry(entry, cached[0], now)
                 self.changed_here(cached[0])
 
@@ -182,16 +189,15 @@ class KernelCache:
                 stale.append(entry)
         return stale
 
-    def note_lookup(self, ino: int, thread: int, now: float) -> bool:
-        """A thread looks this inode up, or is about to be sent to. Whether it has to: until then it may have come by a
-        stale name, just before the kernel dropped that name.
+    def needs_lookup(self, ino: int, thread: int, now: float) -> bool:
+        """Whether the thread may have reached this inode by a stale name, just before the kernel dropped that name."""
+        loss = self._lost_a_name.get(ino)
+        return loss is not None and now - loss.noticed_at <= self.timeout_seconds and thread not in loss.revalidated_by
 
-        True once for each thread: a path through /proc/self/fd or a bind mount leads to the inode without any lookup.
-        """
-        if (lost := self._lost_a_name.get(ino)) is None or now - lost[0] > self.timeout_seconds or thread in lost[1]:
-            return False
-        lost[1].add(thread)
-        return True
+    def note_lookup(self, ino: int, thread: int) -> None:
+        """The thread has resolved its path to this inode anew, or is about to."""
+        if (loss := self._lost_a_name.get(ino)) is not None:
+            loss.revalidated_by.add(thread)
 
     def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
         """As `stale`, of the entries with one of these names alone."""
@@ -206,7 +212,7 @@ class KernelCache:
                 if cached is not None and cached[1] <= began:
                     self._take_entry((stale.ino, stale.name))
                     if stale.stale_for in (None, cached[0]):
-                        self._lost_a_name[cached[0]] = began, set()
+                        self._lost_a_name[cached[0]] = _NameLoss(began)
 
     def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
