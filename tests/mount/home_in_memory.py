@@ -28,7 +28,7 @@ from collective.mount.library_interface import Sources, Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
-from collective.transfer.writes.validation import made_directories
+from collective.transfer.writes.validation import implicit_leases
 from collective.wire import feed_pb2, submit_pb2
 
 ALICE = f"alice.{FEDERATION}"
@@ -80,7 +80,7 @@ class MemoryCommitter:
         self.coordinator.check()
         await asyncio.sleep(0)
         self.coordinator.check()
-        for parent, made in made_directories(store_id, operations):  # made under a lease, it is its maker's too
+        for parent, made in implicit_leases(store_id, operations):  # made under a lease, it is its maker's too
             if parent is None or self.coordinator.holders.get(parent) is self:
                 self.coordinator.holders[made] = self
         outcomes, _ = commit_operations(

@@ -19,7 +19,7 @@ from collective.transfer.writes.lease_table import (
     Directory,
     LeaseTable,
 )
-from collective.transfer.writes.validation import made_directories
+from collective.transfer.writes.validation import implicit_leases
 from collective.wire import submit_pb2
 
 HERE: Directory = (b"s" * 32, 1)
@@ -162,7 +162,7 @@ def test_a_directory_made_under_a_lease_belongs_to_its_maker() -> None:
 def test_a_new_file_belongs_to_its_maker_without_the_folders_lease() -> None:
     """As in another member's DataStore."""
     change = submit_pb2.StagedOperation(operation={"create": {"parent": 1, "inode": 9, "mode": stat.S_IFREG}})
-    ((parent, file),) = made_directories(HERE[0], [change])
+    ((parent, file),) = implicit_leases(HERE[0], [change])
     table = table_with(1, 2)
     assert not table.created(3, parent, file, 0.0)
     assert not table.created(1, parent, file, TERM_SECONDS)

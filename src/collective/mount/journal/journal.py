@@ -73,7 +73,8 @@ class Journal:
         self._compacting = False
         self._unrecorded: list[int] = []  # settled in memory, said with the next record
         self._held: list[Buffer] = []
-        self._held_rewrites: list[Buffer] = []  # may be more than IOV_MAX, so they are written joined
+        # Kept apart from `_held`: they directly precede their settlement, and may exceed IOV_MAX unless joined.
+        self._held_rewrites: list[Buffer] = []
         self._executor = ThreadPoolExecutor(THREADS, "journal")
         self._unfinished_blobs = 0  # large data that threads write, or whose record is still to come
         self._sync = SegmentSync(folder, self._in_thread, observer)

@@ -51,7 +51,7 @@ def cancel_names(number: int, operations: Sequence[feed_pb2.TreeOperation]) -> d
             unlink = _unlink(old, number)
             unlink.expectations.extend(own_expectations)
             rewrites[position] = Rewrite(unlink)
-        elif withheld and own_expectations and not old.expectations:  # it may take the file's last name now
+        elif withheld and own_expectations and not old.expectations:  # with a name withheld, it may remove the last
             guarded = feed_pb2.TreeOperation(expectations=own_expectations)
             guarded.MergeFrom(old)
             rewrites[position] = Rewrite(guarded)

@@ -195,7 +195,7 @@ class StoreQueue:
             self._index(item)
             if giver is not None:
                 item.seqs.append(items[giver].seqs.pop())
-                if not item.operation.expectations:  # the replaced file's other names may go before this one now
+                if not item.operation.expectations:  # rewritten, it may remove the replaced file's last name
                     kept = items[giver].operation.rename.replaced_inode
                     earlier = (one.operation for one in self._by_inode[kept] if one.ticket < item.ticket)
                     item.operation.expectations.extend(expectations_of(kept, earlier))

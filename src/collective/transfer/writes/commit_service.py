@@ -48,7 +48,7 @@ from collective.transfer.writes.outbox_sender import OutboxSender, QueuedChanges
 from collective.transfer.writes.validation import (
     OPERATIONS_PER_SUBMIT,
     Malformed,
-    made_directories,
+    implicit_leases,
     ordering_directories,
     pieces,
     refusal,
@@ -221,7 +221,7 @@ class CommitService:
             directories |= ordering_directories(store_id, operations)
         async with self.leases.changing(session, directories, compare_and_set=compare_and_set):
             if session is not None:
-                self.leases.created(session, made_directories(store_id, operations))
+                self.leases.created(session, implicit_leases(store_id, operations))
             yield
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:

@@ -254,7 +254,7 @@ class LeaseService:
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
 
     def created(self, session: int, made: Iterable[tuple[Directory | None, Directory]]) -> None:
-        """Lease the `made_directories` to the session, before others can see them."""
+        """Grant the `implicit_leases` to the session, before others can see the new inodes."""
         for parent, directory in made:
             self.table.created(session, parent, directory, self._clock.monotonic())
         self._recall_oldest(session)

@@ -118,7 +118,7 @@ def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.Staged
     return {(store_id, ROOT_NUMBER)} if any(one.from_parent != one.to_parent for one in renames) else set()
 
 
-def made_directories(
+def implicit_leases(
     store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]
 ) -> Iterator[tuple[Directory | None, Directory]]:
     """(parent, what is made) of each directory that is created, and of each file that comes without its content: its
