@@ -37,7 +37,6 @@ class Workers:
     """As pyfuse3's: each reads one request, a byte. The answer to `w` waits for `answer`."""
 
     def __init__(self, descriptor: int, names: str) -> None:
-        os.set_blocking(descriptor, False)  # a read that would block raises
         self.watch = DeviceWatch(Closed, lambda: False)
         self.answer = asyncio.Event()
         self.taken: asyncio.Queue[str] = asyncio.Queue()
@@ -111,6 +110,24 @@ async def test_the_nursery_forgets_ended_workers_and_waits_for_late_ones() -> No
     async with Nursery() as nursery:
         nursery.start_soon(work, 2, name="first")
     assert ended == [2, 1, 0]
+
+
+async def test_a_worker_goes_on_when_its_request_is_withdrawn(pipe: tuple[int, int]) -> None:
+    reading, writing = pipe
+    watch = DeviceWatch(Closed, lambda: False)
+    requests, answered = [b"kept", b"withdrawn"], []
+
+    async def work() -> None:
+        os.write(writing, requests.pop())
+        await watch.wait_readable(reading)
+        assert not os.get_blocking(reading)
+        if requests:
+            os.read(reading, 16)
+        answered.append(os.read(reading, 16))
+
+    async with Nursery() as nursery:
+        nursery.start_soon(work, name="only")
+    assert answered == [b"kept"]
 
 
 # ------------------------------------------------------------ the device

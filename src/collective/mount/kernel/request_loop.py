@@ -6,9 +6,9 @@
 The event loop wakes the worker that became idle last. So one worker serves a program that sends one request after the
 other, and a second runs only when a request arrives while the first one waits.
 
-pyfuse3 reads the device with a call that blocks when nothing is there. A request may vanish before that (its caller was
-killed), and the whole process would stand still. So a worker polls the device in the step in which it reads, which also
-makes pyfuse3's lock around the wait needless.
+A worker polls the device in the step in which it reads, which makes pyfuse3's lock around the wait needless. The kernel
+may still withdraw the request in between, when its caller is killed. So the device is non-blocking, and a worker whose
+read finds nothing is restarted: pyfuse3 would end it but keep it in its count, and run out of workers.
 
 A trip through the event loop costs as much as a small request, and a program sends its next request some 50 us after an
 answer. So a worker polls busily for that long, while nothing else is to be done, and backs off where that is in vain.
@@ -17,8 +17,10 @@ answer. So a worker polls busily for that long, while nothing else is to be done
 from __future__ import annotations
 
 import asyncio
+import os
 import select
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from time import monotonic
 from typing import Any, Self
 
@@ -41,7 +43,12 @@ class Nursery(Tasks):
             await self.ended()
 
     def start_soon(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object, name: str) -> None:
-        self.start(work(*arguments)).name = name  # type: ignore[attr-defined]  # as trio's tasks have
+        async def run() -> None:
+            while True:
+                with suppress(BlockingIOError):
+                    return await work(*arguments)
+
+        self.start(run()).name = name  # type: ignore[attr-defined]  # as trio's tasks have
 
 
 class DeviceWatch:
@@ -66,6 +73,7 @@ class DeviceWatch:
         """Return when the descriptor is readable now. Raises: the closed error, also once the kernel has unmounted."""
         if self._descriptor < 0:
             self._descriptor = descriptor
+            os.set_blocking(descriptor, False)
             self._poll.register(descriptor, select.POLLIN)
         while not self._closed:
             events = self._straight < STRAIGHT_REQUESTS and (self._poll.poll(0) or self._poll_busily())
