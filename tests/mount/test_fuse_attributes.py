@@ -64,6 +64,12 @@ async def test_a_removed_directory_lives_as_long_as_somebody_uses_it(media: Path
     await run(sys.executable, "-c", program, cwd=media / "1")
 
 
+async def test_a_removed_pipe_works_while_it_is_open(media: Path) -> None:
+    for removal in ("rm pipe", "touch file && mv file pipe"):
+        script = f'mkfifo pipe && exec 3<>pipe && {removal} && echo text >&3 && test "$(grep -m1 x <&3)" = text'
+        await run("sh", "-c", script, cwd=media)
+
+
 async def test_a_rename_is_a_change_of_what_is_renamed(media: Path) -> None:
     def work() -> None:
         for name in ("file", "folder"):

@@ -62,7 +62,7 @@ class FileSystem:
         self.fsync, self.fsyncdir = files.fsync, files.sync_names
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
-        self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
+        self._removed: dict[int, Node] = {}  # directories and pipes removed here, until the kernel forgets them
         self.generations: dict[int, int] = {}  # FUSE generation by ino, of directories removed here; else 0
 
     def _note_cached(self, node: Node, parent_ino: int = 0, name: bytes = b"") -> Node:
@@ -77,7 +77,7 @@ class FileSystem:
         try:
             node = self._view.get(ino)
         except NotFound:
-            return self._removed_directory(ino) or self._files.node_of_removed(ino)
+            return self._still_in_use(ino) or self._files.node_of_removed(ino)
         return self._note_cached(self._files.as_read(node))
 
     def stored_bytes(self, node: Node) -> int:
@@ -93,7 +93,7 @@ class FileSystem:
         try:
             self._view.get(ino)
         except NotFound:
-            return self._removed_directory(ino) is None or self._is_replaced(ino)
+            return self._still_in_use(ino) is None or self._is_replaced(ino)
         except CollectiveError:
             return False
         self._stood = looked_at
@@ -154,6 +154,7 @@ class FileSystem:
             raise OSError(errno.EBUSY, "a program at another mount may use it")
         removed = await self._changing().remove(parent_ino, name, of_directory=False)
         self._removed_name((parent_ino, name), removed.ino)
+        self._keep_removed(removed)
 
     def _may_be_used_elsewhere(self, parent_ino: int, name: bytes) -> bool:
         """Whether a log is removed by who has just read its database and takes himself for the last, since he sees no
@@ -172,7 +173,7 @@ class FileSystem:
     async def rmdir(self, parent_ino: int, name: bytes) -> None:
         removed = await self._changing().remove(parent_ino, name, of_directory=True)
         self._removed_name((parent_ino, name), removed.ino)
-        self._directory_removed(removed)
+        self._keep_removed(removed)
 
     async def rename(self, old: Entry, new: Entry, flags: int) -> None:
         replaced = await self._changing().rename(old, new, flags)
@@ -183,29 +184,33 @@ class FileSystem:
         self._kernel_cache.changed_here(new[0])
         if replaced is not None:
             self._kernel_cache.changed_here(replaced.ino)
-            if replaced.is_directory:
-                self._directory_removed(replaced)
+            self._keep_removed(replaced)
 
-    def _directory_removed(self, node: Node) -> None:
-        """The kernel's inode is dead for good. If the removal is refused, another generation makes it use a new one."""
-        self._removed_directories[node.ino] = node.without_name()
-        self.generations[node.ino] = self.generations.get(node.ino, 0) + 1
+    def _keep_removed(self, node: Node) -> None:
+        """Programs use working directories and named pipes without a handle of this mount.
 
-    def _removed_directory(self, ino: int) -> Node | None:
-        """A directory without a name that is open, or is a process's working directory."""
+        The kernel never revives a directory's inode. If the removal is refused, another generation gives it a new one.
+        """
+        if node.is_directory or stat.S_ISFIFO(node.mode):
+            self._removed[node.ino] = node.without_name()
+        if node.is_directory:
+            self.generations[node.ino] = self.generations.get(node.ino, 0) + 1
+
+    def _still_in_use(self, ino: int) -> Node | None:
+        """A directory or pipe without a name that is open, or is a process's working directory."""
         opened = (handle.node.without_name() for handle in self.listings.handles.values() if handle.node.ino == ino)
-        return self._removed_directories.get(ino) or next(opened, None)
+        return self._removed.get(ino) or next(opened, None)
 
     def forgotten(self, inos: Iterable[int]) -> None:
         """The kernel dropped these inodes: no program has them open or as its working directory."""
         self.listings.drop_cached()
-        if self._removed_directories:
+        if self._removed:
             for ino in inos:
-                if self._removed_directories.pop(ino, None):
+                if self._removed.pop(ino, None):
                     try:
                         self._view.get(ino)  # if it is back, the kernel may know it by its new generation
                     except CollectiveError:
-                        del self.generations[ino]
+                        self.generations.pop(ino, None)
 
     def _added_name(self, parent_ino: int, name: bytes, node: Node) -> Node:
         self.listings.name_changed(parent_ino, name, is_new=True)
@@ -269,8 +274,8 @@ class FileSystem:
 
     def opendir(self, ino: int) -> int:
         """An unreadable folder refuses here, and is never an empty one."""
-        if ino in self._removed_directories:  # a working directory; the kernel lists it as empty without asking
-            return self.listings.open(self._removed_directories[ino])
+        if ino in self._removed:  # a working directory; the kernel lists it as empty without asking
+            return self.listings.open(self._removed[ino])
         node = self._view.get(ino)
         if not node.is_directory:
             raise OSError(errno.ENOTDIR, "not a directory")
