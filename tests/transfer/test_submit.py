@@ -158,6 +158,38 @@ async def test_a_node_that_is_away_stops_no_repeated_or_discarded_content(member
     assert words(await alice.submit.submit(store.feed_id, [repeated, discarded], compare_and_set=False)) == taken * 2
 
 
+@pytest.mark.parametrize(("owner", "calls_ahead"), [("alice", 0), ("alice", 1), ("bob", 0)])
+async def test_a_content_is_not_refused_while_an_abandoned_call_may_commit_it(
+    members: World, alice: WritingMember, owner: str, calls_ahead: int
+) -> None:
+    """After a refusal the mount would upload it again, or rewrite the renames that follow it."""
+    owning = members.members[owner]
+    store = datastores.create_datastore(owning.catalog.writer, b"/shared", 0, 0, {})
+    datastores.grant(owning.catalog.writer, b"/shared", [feed_pb2.READ, feed_pb2.WRITE], "alice@media.collective")
+    members.flow()
+    ahead, film = await alice.make(store.feed_id, b"note"), await _of_one_chunk(alice, store, b"film")
+    write, disk = alice.catalog.write, asyncio.Lock()
+
+    async def write_in_turn(change: Any) -> Any:
+        async with disk:
+            await asyncio.sleep(0)
+            return await write(change)
+
+    async def call(change: submit_pb2.StagedOperation) -> asyncio.Task[submit_pb2.SubmitReply]:
+        task = asyncio.create_task(alice.submit.submit(store.feed_id, [change], compare_and_set=False))
+        for _ in range(20):  # until it waits for the disk
+            await asyncio.sleep(0)
+        return task
+
+    alice.catalog.write = lambda change: asyncio.shield(write_in_turn(change))  # a thread cannot be cancelled
+    async with disk:
+        for change in [ahead] * calls_ahead + [film]:
+            (await call(change)).cancel()
+        alice.gone.add(CHUNK)
+        repeated = await call(film)
+    assert words(await repeated) == ["APPLIED"]
+
+
 @pytest.mark.parametrize("owner", ["alice", "bob"])
 async def test_a_node_that_is_away_stops_only_mounts_that_can_upload_again(
     members: World, owner: str, monkeypatch: pytest.MonkeyPatch

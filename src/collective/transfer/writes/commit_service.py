@@ -161,8 +161,17 @@ class CommitService:
             except Unreachable:
                 missing = set(deleted_among(self.catalog.writer, chunk_ids))
             if missing:
+                await self._await_accepted(store_id)
                 self._refuse_missing(store_id, operations, missing)
             yield chunk_ids
+
+    async def _await_accepted(self, store_id: bytes) -> None:
+        """Wait until earlier calls are committed or queued: one that timed out may carry the same operations."""
+        if store_id in self._waiting:
+            barrier = _Batch((), self.catalog.own_domain, False, asyncio.get_running_loop().create_future(), [])
+            self._waiting[store_id].append(barrier)
+            await barrier.done
+        await self.catalog.write(lambda: None)
 
     def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
         """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
