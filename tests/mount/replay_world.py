@@ -241,7 +241,7 @@ async def mounted(
         lambda one: settled.extend(one.seqs),
         lambda _: may_rest,
         lambda ino: None,
-        world.catalog.reader.has_change,
+        world.catalog.reader,
     )
     try:
         mount = Mount(world, journal, dirty, committer, replay, clock, settled)

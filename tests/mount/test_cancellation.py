@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import AsyncIterator
+from unittest.mock import patch
 
 import pytest
-from replay_world import ROOT, Mount, World, mounted, submitted, until
+from replay_world import ROOT, Mount, World, mounted, replayed, submitted, until
 
 from collective.core.errors import Unreachable
 from collective.mount.writeback.flush import expect_content
@@ -37,6 +39,15 @@ def remove_backup(mount: Mount, number: int) -> feed_pb2.OperationId:
     return operation.id
 
 
+async def save_expecting(mount: Mount, old: int) -> int:
+    new, operation = await mount.put(b"tmp", LARGE), mount.operation()
+    names = {"from_parent": ROOT, "from_name": b"tmp", "to_parent": ROOT, "to_name": b"text"}
+    operation.rename.CopyFrom(feed_pb2.Rename(inode=new, replaced_inode=old, **names))
+    expect_content(operation, old, feed_pb2.Content(inline=b"old"))
+    mount.replay.change(mount.world.store_id, operation)
+    return new
+
+
 async def discard(mount: Mount, number: int) -> None:
     mount.replay.removed(mount.world.ino(number), is_open=False, cancels_upload=True)
     await mount.replay.wait()
@@ -65,11 +76,7 @@ async def test_the_id_of_a_reserved_link_reaches_the_owner(world: World, mount: 
 async def test_the_next_save_expects_what_the_cancelled_one_did(world: World, mount: Mount) -> None:
     old = await mount.put(b"text", b"old")
     await mount.replay.wait()
-    first, operation = await mount.put(b"tmp", LARGE), mount.operation()
-    names = {"from_parent": ROOT, "from_name": b"tmp", "to_parent": ROOT, "to_name": b"text"}
-    operation.rename.CopyFrom(feed_pb2.Rename(inode=first, replaced_inode=old, **names))
-    expect_content(operation, old, feed_pb2.Content(inline=b"old"))
-    mount.replay.change(world.store_id, operation)
+    first = await save_expecting(mount, old)
     mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
     world.write(old, b"another's")
     await discard(mount, first)
@@ -117,3 +124,54 @@ async def test_a_save_expects_what_the_removal_of_a_cancelled_link_did(world: Wo
     world.write(old, b"another's")
     await discard(mount, old)
     assert set(world.listing().values()) == {b"another's", b"new"}
+
+
+@pytest.mark.parametrize("is_created", [False, True])
+async def test_saves_whose_contents_an_earlier_release_dropped_are_cancelled(world: World, is_created: bool) -> None:
+    committer = world.committer()
+    committer.upload_failure = Unreachable("the node is away")
+    async with mounted(world, committer) as mount:
+        old = await mount.put(b"text", b"old")
+        await mount.replay.wait()
+        first = mount.create(b"tmp")
+        if is_created:
+            await mount.replay.wait()
+        mount.rename(first, b"tmp", b"text", old)
+        mount.rename(second := mount.create(b"tmp"), b"tmp", b"text", first)
+        mount.rename(await mount.put(b"tmp", LARGE), b"tmp", b"text", second)
+    async with mounted(world, committer) as again:
+        await submitted(again.replay)
+        assert world.read(b"text") == b"old"
+        committer.upload_failure = None
+        await again.replay.wait()
+        assert again.pending <= set(again.settled)
+    assert world.listing() == {b"text": LARGE}
+
+
+async def test_a_rewrite_is_not_sent_before_a_full_disk_takes_it(world: World, mount: Mount) -> None:
+    old = await mount.put(b"text", b"old")
+    mount.rename(first := await mount.put(b"tmp", LARGE), b"tmp", b"text", old)
+    await submitted(mount.replay)
+    mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
+    with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
+        mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
+        await until(lambda: "journal" in mount.replay.trouble)
+        assert world.listing() == {b"text": b"old", b"tmp": b""}
+    await mount.replay.wait()
+    assert world.listing() == {b"text": b"second"}
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(world: World, is_linked: bool) -> None:
+    """The second save inherits an expectation, as if it removed the file with that write."""
+    async with mounted(world) as mount:
+        old = await mount.put(b"text", b"old")
+        link(mount, old, b"backup")
+        if is_linked:
+            await mount.replay.wait()
+        first = await save_expecting(mount, old)
+        await mount.write(old, 0, b"edited")
+        mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
+        mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
+    await replayed(world, world.killed())
+    assert set(world.listing().values()) == {b"edited", b"second"}

@@ -79,7 +79,7 @@ class Writer:
             view.settled,
             view.may_rest,
             view.journal_of,
-            library.has_change,
+            library,
         )
         view.on_found_by_name = self.write_back.found_by_name
         self._rules = StoreRules(library, view, dirty, author.domain, clock)
@@ -140,7 +140,7 @@ class Writer:
             self.refresh()  # a name that is still shown from memory would look unchanged
             await self.files.names_changed(request.changed_names)
         else:
-            await self.write_back.flush_paths(self._library, request)
+            await self.write_back.flush_paths(request)
 
     def refresh(self) -> None:
         """Call it after the database changed."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from collective.catalog import Reader
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
@@ -31,7 +32,7 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
-from collective.mount.writeback.send_queue import IsCommitted, QueuedChange, StoreQueue
+from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
@@ -72,7 +73,7 @@ class FileFlusher:
         clock: Clock,
         observer: Observer,
         queue_of: Callable[[bytes], StoreQueue],
-        is_committed: IsCommitted,
+        library: Reader,
     ) -> None:
         self._journal = journal
         self._dirty = dirty
@@ -81,7 +82,7 @@ class FileFlusher:
         self._clock = clock
         self._observer = observer
         self._queue_of = queue_of
-        self._is_committed = is_committed
+        self._is_committed = library.has_change
         self._under_way: dict[int, Flush] = {}  # by ino
         self._journalled: dict[QueuedChange, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None
@@ -223,7 +224,7 @@ class FileFlusher:
         self._forget_failure(file)
         self._journal.disown(records)
         if awaited := [one for one in self.flushes_of(file.ino) if one.is_awaited]:
-            self._cancel_names(awaited[0].queue, file.ino, awaited[0].item)
+            self.cancel_names(awaited[0].queue, file.ino, awaited[0].item.ticket)
         if (flush := self._under_way.get(file.ino)) is not None:
             flush.drop_following()
             if flush.is_awaited or flush.item.refusal is not None:
@@ -233,9 +234,9 @@ class FileFlusher:
                 flush.drop()
         return records
 
-    def _cancel_names(self, queue: StoreQueue, ino: int, content: QueuedChange) -> None:
-        """The content is discarded, so nothing that is queued after it may give its file a name."""
-        for item in queue.cancel_names(ino & NUMBER_MASK, content, self._is_committed):
+    def cancel_names(self, queue: StoreQueue, ino: int, ticket: int) -> None:
+        """A content is discarded, so nothing that is queued after its `ticket` may give its file a name."""
+        for item in queue.cancel_names(ino & NUMBER_MASK, ticket, self._is_committed):
             if item.change is None:
                 self._journal.settle([item.operation_seq])
             else:
@@ -262,7 +263,7 @@ class FileFlusher:
         if flush.frozen is None:
             if file.unowned:
                 self._journal.disown(self.records_of(file))
-                self._cancel_names(flush.queue, file.ino, flush.item)
+                self.cancel_names(flush.queue, file.ino, flush.item.ticket)
             flush.drop()  # it passes through, with nothing to send
             return
         flush.is_stored = not file.records
@@ -429,7 +430,7 @@ class FileFlusher:
                 item.change.content_discarded = True
                 if (orphan := self._journalled.get(item)) is not None:
                     self._journal.disown(self.records_of(orphan.file))
-                self._cancel_names(queue, item.operation.set_content.inode, item)
+                self.cancel_names(queue, item.operation.set_content.inode, item.ticket)
         queue.hold_again([flush.item for flush in flushes if not (flush.growing or flush.refusals)])
         for flush in flushes:
             flush.refusals += 1

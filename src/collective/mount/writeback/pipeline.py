@@ -36,13 +36,7 @@ from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import take_up
-from collective.mount.writeback.send_queue import (
-    BACKLOG_OPERATIONS,
-    HOLD_SECONDS,
-    IsCommitted,
-    QueuedChange,
-    StoreQueue,
-)
+from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
@@ -81,14 +75,14 @@ class WriteBack:
     _on_settled: Callable[[Settled], None]  # gets what the home's own database shows from now on
     _may_rest: Callable[[bytes], bool]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
-    _is_committed: IsCommitted  # whether the home's database has an operation
+    _library: Reader
 
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
         uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
         self._contents = FileFlusher(
-            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, self._is_committed
+            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, self._library
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
@@ -144,15 +138,28 @@ class WriteBack:
     def recover(self) -> Sequence[OperationRecord]:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
-        operations = take_up(self.journal, self.dirty, self._contents, self._queue)
+        operations = take_up(self.journal, self._library, self.dirty, self._contents, self._queue)
         for record in operations:
             # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
             # would not have the content that the removal expects.
             for expected in record.operation.expectations:
                 file = self.dirty.find(record.store_id, expected.content.inode)
-                if file is not None and file.records and file.records[-1] < record.seq:
+                if file is not None and file.records and file.records[-1] < record.seq and not self._has_name(file):
                     self.discard(file)
         return operations
+
+    def _has_name(self, file: DirtyFile) -> bool:
+        """Whether the file has a name once everything queued is committed."""
+        number, count = file.ino & NUMBER_MASK, 0
+        with self._library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
+            with suppress(CollectiveError):
+                count = self._library.tree.get(file.ino).link_count
+            for one, _ in self._queue(file.store_id).unsent():
+                replaced = 0 if one.rename.flags else one.rename.replaced_inode
+                more = (number in (one.create.inode, one.link.inode)) - (number in (one.unlink.inode, replaced))
+                if more and not self._library.has_change(one.id):
+                    count += more
+        return count > 0
 
     # ------------------------------------------------------------ changes
 
@@ -500,13 +507,13 @@ class WriteBack:
 
         await queue.finished(tickets, check)
 
-    async def flush_paths(self, library: Reader, request: control_pb2.FlushMountsRequest) -> None:
+    async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
         """Return when the home's database shows what programs have done so far at a command's paths. What they do
         meanwhile is not waited for. Raises: why some of it is not sent."""
         last_seq = self.journal.last_seq
         last_tickets = {store_id: queue.schedule.last for store_id, queue in self._queues.items()}
         while len(self.dirty) or any(map(len, self._queues.values())):
-            scope = PathScope(library, request)
+            scope = PathScope(self._library, request)
             files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_inode(file.ino)]
             if not request.awaits_uploads:
                 files = [file for file in files if not file.for_recovery]

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter
 
-from collective.catalog import Inline
+from collective.catalog import Inline, Reader, located
 from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.namespace import NUMBER_MASK
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import (
@@ -32,7 +32,7 @@ Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in ord
 
 
 def take_up(
-    journal: Journal, dirty: DirtyTable, contents: FileFlusher, queue_of: Callable[[bytes], StoreQueue]
+    journal: Journal, library: Reader, dirty: DirtyTable, contents: FileFlusher, queue_of: Callable[[bytes], StoreQueue]
 ) -> Sequence[OperationRecord]:
     """Queue everything live and fill the dirty table; the operations, in order. Raises: Full, Unreachable."""
     operations = [record for record in journal.recovered if isinstance(record, OperationRecord)]
@@ -66,7 +66,22 @@ def take_up(
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
+    # Earlier releases dropped the content of a replaced save and kept its rename, which would show an empty file.
+    unsent = {(one.store_id, ino & NUMBER_MASK) for ino, one in (newest | files).items()}
+    for record in reversed(operations):
+        saved, replaced = record.operation.rename.inode, record.operation.rename.replaced_inode
+        key = record.store_id, replaced
+        if replaced and (record.store_id, saved) in unsent and key not in unsent and _is_empty(library, *key):
+            unsent.add(key)
+            contents.cancel_names(queue_of(record.store_id), replaced, 0)
     return operations
+
+
+def _is_empty(library: Reader, store_id: bytes, number: int) -> bool:
+    try:
+        return not library.tree.get(located(library.store(store_id), number)).size_bytes
+    except CollectiveError as error:
+        return isinstance(error, NotFound)
 
 
 def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:

@@ -176,13 +176,13 @@ class StoreQueue:
         """The queued changes of an inode's names and attributes, without its create."""
         return (item.operation for item in self._by_inode.get(number, ()))
 
-    def cancel_names(self, number: int, content: QueuedChange, is_committed: IsCommitted) -> list[QueuedChange]:
-        """Rewrite what follows a discarded content that is not committed (cancellation). Returns what changed.
+    def cancel_names(self, number: int, ticket: int, is_committed: IsCommitted) -> list[QueuedChange]:
+        """Rewrite what follows the `ticket` of a discarded, uncommitted content (cancellation). Returns what changed.
 
         A replaced file stays in the library for longer then. The seq that hides it from this mount's programs moves to
         the operation that removes it.
         """
-        later = (item for item in self._by_inode.get(number, ()) if item.ticket > content.ticket)
+        later = (item for item in self._by_inode.get(number, ()) if item.ticket > ticket)
         # recovery may place a content before a rename that overtook it while the file was open
         items = sorted((item for item in later if not is_committed(item.operation.id)), key=attrgetter("ticket"))
         rewrites = cancel_names(number, [item.operation for item in items])
