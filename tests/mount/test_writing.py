@@ -1839,6 +1839,29 @@ async def test_a_file_stays_replaced_here_while_others_still_see_it(
     assert not len(mount.writing.view.overlay)
 
 
+@pytest.mark.parametrize(("is_own", "saves"), [(True, 1), (True, 2), (False, 2)])
+async def test_a_waiting_save_with_a_backup_link_keeps_what_another_mount_wrote(
+    home: Home, monkeypatch: pytest.MonkeyPatch, is_own: bool, saves: int
+) -> None:
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    mount = await home.mount() if is_own else (await mount_of_bob(home))[0]
+    old = await create(mount, top(mount), b"log", b"old")
+    await mount.files.link(old.ino, top(mount), b"backup")
+    await mount.settled()
+    async with held_uploads(mount):
+        for _ in range(saves):
+            await create(mount, top(mount), b"tmp", LOG)
+            await mount.files.rename((top(mount), b"tmp"), (top(mount), b"log"), 0)
+        await mount.files.unlink(top(mount), b"backup")
+        mount.writing.write_back.drop_removed()
+        await mount.writing.write_back.settle(old.store_id, 1)
+        await write_log(await home.mount(), 0, 0, b"another's")
+    await mount.settled()
+    assert set(stored(home, mount).values()) == {b"another's", LOG}
+
+
 async def test_a_file_that_an_index_names_is_complete_until_its_removal_arrives(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

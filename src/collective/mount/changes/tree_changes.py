@@ -360,13 +360,14 @@ class TreeChanges:
         self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation, *, may_be_late: bool = False
     ) -> None:
         """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
-        and to an operation that `may_be_late`: sent after its leases were given up."""
-        is_foreign = store.owner != self._author.domain
-        if not (is_foreign or may_be_late) or not stat.S_ISREG(lost.mode) or lost.link_count != 1:
+        and to an operation that `may_be_late`: sent after its leases were given up. A rename guards a file with further
+        names too: they may be backups that are removed next."""
+        is_foreign, is_last = store.owner != self._author.domain, lost.link_count == 1
+        if not ((is_foreign or may_be_late) and stat.S_ISREG(lost.mode) and (is_last or operation.HasField("rename"))):
             return
         if (file := self._write_back.dirty.get(lost.ino)) is None:
             expect_content(operation, lost.number, self._view.content(lost).to_content())
-        elif is_foreign and (content := self._write_back.content_at_removal(file)) is not None:
+        elif is_foreign and is_last and (content := self._write_back.content_at_removal(file)) is not None:
             expect_content(operation, lost.number, content)
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:
