@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -182,6 +184,14 @@ async def test_a_taken_port_is_told_and_disturbs_nobody(
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_a_server_that_failed_to_load_is_loaded_again(
+    served: tuple[World, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.web.http_listener.FIRST_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("collective.web.server.add_dashboard", Mock(side_effect=[OSError(errno.EMFILE, ""), None]))
+    assert await ask(served[1], "/healthz") == (200, "ok\n")
 
 
 def test_nothing_is_loaded_before_a_visitor_comes() -> None:

@@ -13,6 +13,7 @@ import socket
 from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager
 
+from collective.core.backoff import Backoff
 from collective.core.errors import Conflict, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import end_all
@@ -22,6 +23,7 @@ from collective.web.sources import StatusSources
 DEFAULT_HTTP_PORT = 9090
 DEFAULT_HTTP = f"127.0.0.1:{DEFAULT_HTTP_PORT}"
 WAITING_CONNECTIONS = 64
+FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS = 1.0, 300.0  # after the server failed to load; each failure is logged
 
 
 @asynccontextmanager
@@ -64,9 +66,11 @@ async def _serve(listening: socket.socket, sources: StatusSources, names: Set[st
         await visited.wait()
     finally:
         loop.remove_reader(listening)
-    try:
-        server = await asyncio.to_thread(importlib.import_module, "collective.web.server")
-        await server.serve(listening, sources, names)
-    except Exception as error:  # the home goes on without its pages
-        observer.error("http.failed", error=f"{type(error).__name__}: {error}")
-        listening.close()
+    pause = Backoff(FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS)
+    while True:
+        try:
+            server = await asyncio.to_thread(importlib.import_module, "collective.web.server")
+            await server.serve(listening, sources, names)
+        except Exception as error:  # descriptors, threads or memory may be short for a moment
+            observer.error("http.failed", error=f"{type(error).__name__}: {error}")
+        await asyncio.sleep(pause.next())
