@@ -146,6 +146,16 @@ def test_a_failed_step_is_a_failed_write_and_leaves_nothing(bench: Bench, step: 
     assert bench.answers["two"] is None
 
 
+def test_syncs_are_still_shared_after_a_lack_of_descriptors(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench.fail_at["folder"] = OSError(errno.EMFILE, "Too many open files")
+    bench.submit("one")
+    bench.wait_for(1)
+    monkeypatch.setattr(group_commit, "FEW_FILES", 0)
+    bench.submit("two")
+    bench.wait_for(2)
+    assert "syncfs" in bench.steps
+
+
 def test_a_full_disk_is_told_as_full_to_the_whole_group(bench: Bench) -> None:
     bench.sync_allowed.clear()
     bench.submit("first")

@@ -130,6 +130,19 @@ async def test_chunks_of_a_disk_that_is_away_keep_their_turn(
     assert (scrubber.tick(2.0), check.call_count) == ([], 3)
 
 
+async def test_chunks_keep_their_turn_while_no_descriptor_is_free(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled(store, make_chunk, 3)
+    scrubber = Scrubber(store, bytes_per_second=1e9, round_seconds=86400.0)
+    scrubber.tick(0.0)
+    with monkeypatch.context() as shortage:
+        shortage.setattr(Disk, "reading", Mock(side_effect=OSError(errno.EMFILE, "")))
+        assert scrubber.tick(1.0) == []
+    check.reset_mock()
+    assert (scrubber.tick(2.0), check.call_count) == ([], 3)
+
+
 async def test_broken_short_and_missing_chunks_are_told_and_set_aside(
     store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:

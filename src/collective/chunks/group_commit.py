@@ -11,6 +11,7 @@ system tells an error once, and it may be of a file that is still being written:
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import queue
 import threading
@@ -109,7 +110,7 @@ class GroupCommitter:
                 for folder in {Path(file.final).parent for file in group}:
                     sync_folder(folder)
         except OSError as error:
-            self._has_failed = True
+            self._has_failed |= error.errno not in (errno.EMFILE, errno.ENFILE)  # of opening a folder: no sync failed
             where = Path(group[0].final).parents[1]
             _take_back(group, disk_error(error, f"chunks could not be made durable in {where}"))
         else:

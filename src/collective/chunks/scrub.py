@@ -6,6 +6,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.chunks.store import ChunkStore
+from collective.core.disk_errors import is_shortage
 from collective.core.errors import CollectiveError, NotFound
 
 SAVED_SECONDS = 10.0  # after a pause, at most so much reading is caught up with
@@ -51,12 +52,13 @@ class Scrubber:
             self.store.status()
         except (CollectiveError, OSError):
             return []  # the whole disk fails: its chunks are not broken for that, and keep their turn
-        if not self.position:
-            self.wait_seconds = self.round_seconds
         findings = []
         for _ in range(limit):
             if self._allowance <= 0:
                 break
+            before = self.position, self.wait_seconds
+            if not self.position:
+                self.wait_seconds = self.round_seconds
             following = self.store.chunk_after(self.position)
             if following is None:
                 self.position = b""
@@ -68,5 +70,8 @@ class Scrubber:
             except NotFound:
                 continue  # set aside by a reader meanwhile
             except CollectiveError as error:
+                if is_shortage(error.__cause__):  # the chunk keeps its turn
+                    self.position, self.wait_seconds = before
+                    break
                 findings.append(ScrubFailure(self.position, error.message))
         return findings

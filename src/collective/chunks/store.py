@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
@@ -33,7 +32,7 @@ from collective.chunks.chunk_file import BriefWait, BrokenFileError, trailer_byt
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
-from collective.core.disk_errors import disk_error, lacks_inodes
+from collective.core.disk_errors import disk_error, is_shortage, lacks_inodes
 from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -349,7 +348,7 @@ class ChunkStore:
             refusal = disk_error(error, "a stored chunk cannot be read")
             with self._lock:
                 self._note(refusal)
-            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):  # these say nothing about the file
+            if is_shortage(error):
                 raise refusal from error
             self.quarantine(id_, UNREADABLE)
             raise Corrupt(refusal.message) from error

@@ -60,6 +60,11 @@ def disk_error(error: OSError, what: str) -> CollectiveError:
     return kind(f"{cause}: {what}", hint).local()
 
 
+def is_shortage(error: BaseException | None) -> bool:
+    """Whether descriptors or memory ran out, which says nothing about the file."""
+    return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+
+
 def lacks_inodes(folder: str | os.PathLike[str]) -> bool:
     """Whether a file system can make no more files, whatever its free space; False where it counts none (btrfs)."""
     try:
