@@ -372,3 +372,10 @@ def test_a_process_with_its_own_file_ignores_the_noted_one(tmp_path: Path) -> No
 def test_a_missing_home_may_be_on_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
     with pytest.raises(Misconfigured, match="mount its disk"):
         HomeFolder(tmp_path / "usb" / "home").check()
+
+
+def test_an_unreadable_note_of_the_coordinators_address_fails_no_reader(tmp_path: Path) -> None:
+    """A mount asks for it during reads, also while it has no free descriptor."""
+    home = Home(tmp_path)
+    home.listening_file.mkdir()
+    assert home.listening() == []

@@ -269,10 +269,10 @@ class Home(HomeFolder):
             replace_file(self.listening_file, json.dumps(MessageToDict(endpoint)).encode() + b"\n")
 
     def listening(self) -> list[feed_pb2.Endpoint]:
-        """Where the coordinator listens, or listened last; empty when it never did."""
+        """Where the coordinator listens, or listened last; empty when it never did, or that cannot be read now."""
         try:
-            return [ParseDict(json.loads(self.listening_file.read_text()), feed_pb2.Endpoint())]
-        except (FileNotFoundError, ValueError, ParseError):  # a broken one is written anew when it next starts
+            return [ParseDict(json.loads(text_or_empty(self.listening_file)), feed_pb2.Endpoint())]
+        except (ValueError, ParseError):  # a broken one is written anew when it next starts
             return []
 
     # ------------------------------------------------------------ router-ports.json
