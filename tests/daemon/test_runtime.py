@@ -50,7 +50,7 @@ def test_a_closed_terminal_stops_a_process_except_under_nohup(prefix: list[str],
 
 
 CANCELLED_DIALS = """
-import asyncio, gc, socket, ssl
+import asyncio, gc, socket, ssl, uvloop
 from collective.daemon.runtime import run
 
 async def main():
@@ -63,6 +63,11 @@ async def main():
             await asyncio.sleep(0)
         dial.cancel()
         await asyncio.gather(dial, return_exceptions=True)
+    protocol = uvloop.loop.SSLProtocol(loop, asyncio.Protocol(), context, None)
+    transport = protocol._get_app_transport()
+    protocol.connection_lost(None)
+    for _ in range(10):
+        transport.write(b"late")
     loop.create_future().set_exception(ValueError("a real fault"))
     gc.collect()
 
@@ -70,8 +75,9 @@ run(main())
 """
 
 
-def test_a_dial_that_lost_the_race_prints_no_traceback() -> None:
+def test_dials_that_lost_the_race_and_writes_to_a_lost_connection_print_nothing() -> None:
     command = [sys.executable, "-c", CANCELLED_DIALS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
     assert "a real fault" in done.stderr
     assert "ConnectionResetError" not in done.stderr
+    assert "SSL" not in done.stderr

@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import gc
 import json
+import logging
 import os
 import resource
 import signal
@@ -136,12 +137,18 @@ def run(main: Coroutine[object, object, Result]) -> Result:
     raise_memory_thresholds()
     gc.freeze()  # modules and message types live for ever; walking them again and again took 4 % of a busy mount
     gc.set_threshold(_GC_YOUNG_OBJECTS, _GC_YOUNG_ROUNDS, _GC_MIDDLE_ROUNDS)
+    logging.getLogger("asyncio").addFilter(_is_worth_logging)
     try:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             runner.get_loop().set_exception_handler(_report_unhandled)
             return runner.run(main)
     except BaseExceptionGroup as group:
         raise first_error(group) from group
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """uvloop warns at each write between losing a connection and reporting that: up to 128 times for one chunk."""
+    return record.msg != "SSL connection is closed"
 
 
 def _report_unhandled(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
