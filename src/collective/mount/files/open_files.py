@@ -444,6 +444,7 @@ class OpenFiles:
                 for at in range(start, zeros_end, ZEROED_BYTES):
                     zeros = bytes(min(ZEROED_BYTES, zeros_end - at))
                     await written.write(await self._held(node), at, zeros)
+                    await asyncio.sleep(0)  # `fstrim` on a disk image would hold up other programs for a second
             if not mode & PUNCH_HOLE:
                 node, keep_size = await self._held(node), bool(mode & KEEP_SIZE)
                 await written.reserve(node, start, end, keep_size=keep_size)
