@@ -139,26 +139,30 @@ class WriteBack:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
         operations = take_up(self.journal, self._library, self.dirty, self._contents, self._queue)
+        creates = {(one.store_id, one.operation.create.inode): one.operation for one in operations}
         for record in operations:
             # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
             # would not have the content that the removal expects.
             for expected in record.operation.expectations:
-                file = self.dirty.find(record.store_id, expected.content.inode)
-                if file is not None and file.records and file.records[-1] < record.seq and not self._has_name(file):
+                key = record.store_id, expected.content.inode
+                file = self.dirty.find(*key)
+                if file is None or not file.records or file.records[-1] > record.seq:
+                    continue
+                if not self._has_name(file, creates.get(key)):
                     self.discard(file)
         return operations
 
-    def _has_name(self, file: DirtyFile) -> bool:
+    def _has_name(self, file: DirtyFile, create: feed_pb2.TreeOperation | None) -> bool:
         """Whether the file has a name once everything queued is committed."""
-        number, count = file.ino & NUMBER_MASK, 0
+        number = file.ino & NUMBER_MASK
         with self._library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
+            count = int(create is not None and not self._library.has_change(create.id))
             with suppress(CollectiveError):
-                count = self._library.tree.get(file.ino).link_count
-            for one, _ in self._queue(file.store_id).unsent():
-                replaced = 0 if one.rename.flags else one.rename.replaced_inode
-                more = (number in (one.create.inode, one.link.inode)) - (number in (one.unlink.inode, replaced))
-                if more and not self._library.has_change(one.id):
-                    count += more
+                count += self._library.tree.get(file.ino).link_count
+            for one in self._queue(file.store_id).operations_on(number):
+                if not self._library.has_change(one.id):
+                    replaced = 0 if one.rename.flags else one.rename.replaced_inode
+                    count += (number == one.link.inode) - (number in (one.unlink.inode, replaced))
         return count > 0
 
     # ------------------------------------------------------------ changes
