@@ -1002,6 +1002,17 @@ async def test_a_check_waits_for_a_silent_node(world: World, is_known: bool) -> 
     assert ALICE not in world.alice.reader.holders(*version)
 
 
+async def test_a_file_that_is_reported_during_its_check_is_checked_again(world: World) -> None:
+    care, version = repair(world), (world.store, world.versions[0])
+    await care.tick(1)
+    world.disks[ALICE].chunks.clear()
+    care.losses.check_soon(version)
+    with patch.object(care.losses, "lacking", side_effect=care.losses.check_soon):
+        await care.losses.tick(2)
+    await care.losses.tick(3)
+    assert holdings.all_lost_here(world.alice.writer) == {version}
+
+
 async def test_a_check_of_a_file_without_pages_holds_up_no_other(world: World) -> None:
     care = repair(world)
     await care.tick(1)

@@ -57,7 +57,7 @@ class LossDetector:
     catalog: Catalog
     nodes: NodeDirectory
     statements: int = 0  # how often this has stated losses
-    _reported: set[Version] = field(default_factory=set)  # by `check_soon`
+    _reported: Counter[Version] = field(default_factory=Counter)  # counted, so that a report during a check outlasts it
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
     _losses_pause: Backoff = field(default_factory=lambda: Backoff(LOSSES_SECONDS))
@@ -84,7 +84,7 @@ class LossDetector:
 
     def check_soon(self, version: Version) -> None:
         """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
-        self._reported.add(version)
+        self._reported[version] += 1
 
     @contextlib.contextmanager
     def watching(self, version: Version) -> Iterator[None]:
@@ -133,8 +133,8 @@ class LossDetector:
         if unknown := missing - self._affected.keys():
             self._affected |= await asyncio.to_thread(holdings.versions_with_chunks, self.catalog.writer, unknown)
         suspects: set[Version] = set().union(*self._affected.values())
-        reported = set(self._reported) if self._reported and self._all_nodes_answer() else set()
-        held = (one for one in suspects | reported if self.catalog.own_domain in self.catalog.reader.holders(*one))
+        reported = Counter(self._reported if self._reported and self._all_nodes_answer() else ())
+        held = (one for one in {*suspects, *reported} if self.catalog.own_domain in self.catalog.reader.holders(*one))
         lost = []
         for version in await asyncio.to_thread(sorted, held) if suspects or reported else ():
             with contextlib.suppress(Corrupt, NotFound):  # its pages are missing: the comparison asks for them
