@@ -227,6 +227,24 @@ def test_a_statement_and_a_portion_cost_the_same_however_much_is_lost(
     assert stated == (before, alice.reader.head(store).seq)
 
 
+def test_many_own_losses_hide_no_later_copy_from_a_member_that_reads_no_names(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its writes would never reach level two."""
+    monkeypatch.setattr(holdings, "MISSING_SEARCHED", 4)
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/photos", feed_pb2.MEDIA, 2, {}).feed_id
+    versions = put_versions(alice, store, 10, [ALICE, BOB])
+    federation.sync()
+    holdings.lose(alice.writer, [(store, version) for version in versions])
+    reaches_head = "SELECT head_seq = followed_seq FROM holdings WHERE domain = ?"
+    assert alice.database.value(reaches_head, ALICE)
+    holdings.hold(bob.writer, store, versions)
+    federation.sync()
+    holdings.hold(alice.writer, store, versions[:1])
+    assert not alice.database.value(reaches_head, ALICE), "bob has shown that he reads names"
+
+
 def test_a_lost_disk_writes_little_however_much_was_on_it(federation: TestFederation) -> None:
     """Every follower counts none of it. What each statement repeats for the earliest versions has an end."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")

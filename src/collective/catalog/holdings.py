@@ -19,7 +19,7 @@ from collective.wire import feed_pb2
 EXCEPTIONS_INLINE = 64  # in the form for readers that know no names
 NAMES_PER_STATEMENT = 16_384  # 300 KiB of an entry
 BROKEN_NAMED = 256  # in that form, of what this home wrote: each statement repeats them
-MISSING_SEARCHED = 4096  # for the exceptions of that form: 7 ms of the writer thread for each statement
+MISSING_SEARCHED = 4096  # for the exceptions of that form while no member reads it: 7 ms for each statement
 LOST_PER_QUERY = 1024  # a repair keeps so many in memory for each holder
 ANY_NUMBER = 1 << 30  # of copies
 FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
@@ -217,6 +217,12 @@ def _broken(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
     return set(writer.database.column(query, writer.own_domain, store_id, limit))
 
 
+def _all_read_names(writer: FeedWriter) -> bool:
+    """Whether no member depends on the form without names."""
+    naming = {writer.own_domain, *writer.database.column("SELECT domain FROM holdings WHERE by_name")}
+    return all(one.is_current or one.domain in naming for one in writer.reader.active_members().values())
+
+
 def _add_unnamed(
     writer: FeedWriter, holding: feed_pb2.Holding, head: feed_pb2.Position, new: Set[bytes], gone: Set[bytes]
 ) -> None:
@@ -228,7 +234,9 @@ def _add_unnamed(
     broken = sorted((_broken(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
     key = writer.own_domain, holding.feed_id
     query = "SELECT seq FROM missing_copies WHERE domain = ? AND feed_id = ? ORDER BY seq LIMIT 1 OFFSET ?"
-    limit = writer.database.value(query, *key, MISSING_SEARCHED + len(new)) or head.seq + 1
+    limit = writer.database.value(query, *key, MISSING_SEARCHED + len(new))
+    if limit is None or not _all_read_names(writer):
+        limit = head.seq + 1
     rows = writer.database.rows(
         "SELECT m.version_id, m.seq FROM missing_copies m JOIN versions v USING (feed_id, version_id)"
         " WHERE m.domain = ? AND m.feed_id = ? AND m.seq < ? AND v.writer <> m.domain ORDER BY m.seq LIMIT ?",
