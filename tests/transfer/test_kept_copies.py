@@ -17,11 +17,14 @@ from collective.catalog.retention.pins import pin, unpin
 from collective.catalog.retention.popular import popular_files
 from collective.chunks import page_name
 from collective.core.errors import Unreachable
+from collective.core.tasks import end_all
+from collective.daemon.coordinator.background import periodically
+from collective.transfer.api.pins import PinService
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.replicas import kept_copies
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies, PopularCopies
-from collective.wire import feed_pb2, lane_pb2
+from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
 async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path: Path) -> None:
@@ -187,6 +190,19 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     holdings.hold(bob.writer, store, [other])  # so as many are lost as before
     await kept.tick(3.0)
     assert bob.own_domain in bob.reader.holders(store, version)
+    federation.close()
+
+
+async def test_a_pin_begins_a_round_at_once(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice = federation.add("alice")
+    datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {})
+    kept, rounds = KeptCopies(alice, Mock(), Mock()), asyncio.Queue()
+    job = asyncio.create_task(periodically(alice, "pins", rounds.put, 3600, kept.pins_changed))
+    await PinService(alice, kept).pin(Mock(), control_pb2.PinRequest(path=b"/media"))
+    await asyncio.wait_for(rounds.get(), 10)
+    await end_all([job])
+    assert rounds.empty()
     federation.close()
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from asyncio import Event
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from collective.catalog import Catalog
 from collective.core.errors import CollectiveError
-from collective.core.full_seconds import sleep_about
+from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
+from collective.core.tasks import is_set_within
 
 IDLE_SECONDS = 0.25  # rounds are made this often, and when something changed …
 REST_SECONDS = 0.1  # … with so much between two: a stream of changes is looked at in portions
@@ -44,9 +46,11 @@ async def at_changes(
     await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=rest_seconds)
 
 
-async def periodically(catalog: Catalog, what: str, work: Round, seconds: float) -> None:
-    """A round after each pause of so many seconds. Ends by cancellation."""
+async def periodically(catalog: Catalog, what: str, work: Round, seconds: float, due: Event | None = None) -> None:
+    """A round after each pause of so many seconds, and as soon as `due` is set. Ends by cancellation."""
+    due = due or Event()
     while True:
-        await sleep_about(seconds)
+        await is_set_within(due, up_to(seconds))
+        due.clear()
         with guarded(catalog.observer, what):
             await work(catalog.clock.monotonic())

@@ -197,7 +197,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     yield at_changes(catalog, "overflow", storage.overflow.tick, 1.0)
     yield at_changes(catalog, "adoption", lambda now: parts.commands.adopt_inherited(), 1.0)
     yield periodically(catalog, "node drain", storage.drain.tick, 4.0)
-    yield periodically(catalog, "pins", storage.kept_copies.tick, 8.0)
+    yield periodically(catalog, "pins", storage.kept_copies.tick, 8.0, storage.kept_copies.pins_changed)
     yield periodically(catalog, "orphaned copies", storage.orphaned_copies.tick, 8.0)
     yield periodically(catalog, "popular copies", lambda now: storage.popular_copies.tick(), 60.0)
     yield periodically(catalog, "storage tiers", lambda now: storage.tiers.tick(), 60.0)

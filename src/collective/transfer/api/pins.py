@@ -37,6 +37,7 @@ class PinService:
             change = pins.unpin if request.undo else pins.pin
             if await self.catalog.change(change, node) is False:
                 raise NotFound("this path itself is not pinned", "`collective pin` lists those that are")
+            self.kept.pins_changed.set()
         return await asyncio.to_thread(self._list)
 
     def _list(self) -> control_pb2.PinReply:

@@ -43,6 +43,7 @@ class KeptCopies:
     repair: ChunkRepair
     fetch_pages: Callable[[bytes, bytes, list[bytes], set[str]], Awaitable[bool | None]]
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
+    pins_changed: asyncio.Event = field(default_factory=asyncio.Event)  # a `tick` is due
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
     _whole_pins: dict[tuple[bytes, int], object] = field(default_factory=dict)  # each one's `search_state` then
