@@ -539,7 +539,7 @@ async def test_a_file_that_left_for_an_absent_home_holds_up_no_other_copy(
     put_versions(alice, store_id, 1, [ALICE, BOB])
     world.federation.sync()
     monkeypatch.setattr(NodeClient, "present", AsyncMock(return_value=[False]))
-    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("it does not answer")))
+    monkeypatch.setattr(Holder, "ready", AsyncMock(side_effect=Unreachable("it does not answer")))
     await world.rounds(world.maker())
     assert copies_to_send(alice) == [(store_id, left, BOB)]
 

@@ -17,7 +17,7 @@ from support.nodes import CLOCK, Parts, RunningNode
 from collective.chunks import derive_chunk_key, encrypt_chunk
 from collective.chunks.disk import Disk
 from collective.core.address import FederatedAddress
-from collective.core.errors import Full, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.errors import Corrupt, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.core.rate_schedule import LEAST_RATE
 from collective.daemon.home import Home as HomeFiles
@@ -344,7 +344,7 @@ async def test_bytes_that_are_sent_unasked_replace_a_broken_chunk(home: Home) ->
     encrypted = memoryview(path.read_bytes())[: home.first.store.size_of(id_)]
     path.write_bytes(bytes(path.stat().st_size))
     signed, _ = home.first.office.upload(OWN, b"", len(encrypted))
-    await home.nodes.client.store_chunk(home.nodes.all()[0], signed, id_, encrypted)
+    await home.nodes.client.store_chunks(home.nodes.all()[0], signed, {id_: encrypted})
     home.first.store.check(id_)
 
 
@@ -480,6 +480,18 @@ async def test_a_file_is_repaired_onto_nodes_that_have_room_only_together(home: 
     assert [store.status().chunk_count for store in stores] == [2, 2]
 
 
+@pytest.mark.parametrize("broken", [0, 1])
+async def test_small_chunks_of_a_repair_share_a_write_and_a_broken_one_fails_alone(home: Home, broken: int) -> None:
+    chunks = [encrypt_chunk(bytes([number]) * 32, bytes(1000)) for number in range(8)]
+    sent = [chunks[-1].encrypted] * broken + [chunk.encrypted for chunk in chunks[broken:]]
+    repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, tickets := Mock(wraps=home.first.office), Mock())
+    writes = (repair._store(home.nodes.all()[0], chunk.id, one) for chunk, one in zip(chunks, sent, strict=True))
+    results = await asyncio.gather(*writes, return_exceptions=True)
+    assert [type(error) for error in results if error] == [Corrupt] * broken
+    assert [home.first.store.keeps(chunk.id) for chunk in chunks] == [error is None for error in results]
+    assert broken or tickets.upload.call_count == 1
+
+
 async def test_a_repair_outlasts_its_first_upload_ticket(home: Home) -> None:
     chunk, office = encrypt_chunk(bytes(32), bytes(1000)), home.first.office
     clock, office.clock = office.clock, Mock(wall=Mock(return_value=office.clock.wall() - 86_400))
@@ -514,7 +526,11 @@ async def test_a_chunk_that_one_disk_refuses_is_repaired_onto_another(home: Home
         await store(chunk.id, chunk.encrypted)
         yield len(chunk.encrypted)
 
-    home.nodes.client.store_chunk = store = AsyncMock(side_effect=[Misconfigured("the disk fails"), None])
+    def fail_at_first_node(node: object, *unused: object) -> None:
+        if node is store.call_args_list[0].args[0]:
+            raise Misconfigured("the disk fails")
+
+    home.nodes.client.store_chunks = store = AsyncMock(side_effect=fail_at_first_node)
     repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
     await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted))], [])
     assert len({call.args[0].address for call in store.call_args_list}) == 2
@@ -576,7 +592,7 @@ async def test_a_chunk_that_is_sent_during_its_deletion_is_kept(home: Home, monk
     deleting = asyncio.create_task(home.nodes.client.delete_chunks(node, [chunk.id]))
     await asyncio.to_thread(stalled.wait, 10)
     ticket, _ = home.first.office.upload(OWN, b"", 1000)
-    await home.nodes.client.store_chunk(node, ticket, chunk.id, chunk.encrypted)
+    await home.nodes.client.store_chunks(node, ticket, {chunk.id: chunk.encrypted})
     goes_on.set()
     await deleting
     store.check(chunk.id)

@@ -16,6 +16,7 @@ from collective.core.layout import CHUNK_SIZE_BYTES, ENCRYPTED_SEGMENT_BYTES, Ch
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
 from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.wire.control_pb2 import OpenVersionReply
 
 ID = b"c" * 32
 
@@ -26,7 +27,7 @@ class Holders:
     def __init__(self, **mbit: float) -> None:
         self.mbit, self.present, self.broken = mbit, {*mbit, "partial"}, set()
         self.reads, self.sent_bytes, self.checked, self.free_at = Counter(), Counter(), set(), Counter()
-        self.silent_until = Counter()
+        self.silent_until, self.with_ticket = Counter(), {}
 
     def monotonic(self) -> float:
         return asyncio.get_running_loop().time()
@@ -70,7 +71,10 @@ class Holders:
         def read(holder: Holder, *wanted: Any, hashes: bool, check: bool = False) -> Any:
             return self.read(holder.domain, *wanted[-3:], check)
 
-        with patch.object(Holder, "read", read), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        async def ready(holder: Holder, *, with_content: bool) -> OpenVersionReply:
+            return OpenVersionReply(sealed=self.with_ticket.get(holder.domain))
+
+        with patch.multiple(Holder, read=read, ready=ready), asyncio.Runner(loop_factory=VirtualLoop) as runner:
             return runner.run(fetch_all())
 
 
@@ -100,6 +104,13 @@ def test_small_files_come_from_the_faster_holder() -> None:
     holders = Holders(slow=2, fast=20)
     holders.seconds_for(20, 1, 100_000)
     assert holders.reads == {"slow": 1, "fast": 19}
+
+
+def test_a_small_file_comes_with_its_ticket_and_a_broken_one_is_reported() -> None:
+    holders = Holders(broken=20, whole=20)
+    holders.with_ticket = {"broken": b"\xff" * 5000, "whole": bytes(5000)}
+    holders.seconds_for(3, 1, 5000)
+    assert (holders.reads, holders.checked) == ({"broken": 1}, {"broken"})
 
 
 def test_a_holder_that_was_not_heard_gets_no_stripe_but_a_file_while_the_other_is_busy() -> None:

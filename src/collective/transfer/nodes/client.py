@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TypeVar
 
 from google.protobuf.message import Message
@@ -13,8 +13,9 @@ from google.protobuf.message import Message
 from collective.chunks.index import CHUNK_ROW
 from collective.core.errors import Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
-from collective.net.calls import CHUNKS, DELETE, HAS, PRESENT, PUSH, READ, WRITE, DataMethod
+from collective.net.calls import CHUNKS, DELETE, HAS, PRESENT, PUSH, READ, DataMethod
 from collective.net.data.connection import DataConnection
+from collective.transfer.content.small_chunks import write_bundle
 from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.transfer.time_slices import by_count
@@ -79,14 +80,12 @@ class NodeCalls:
             await READ.ask_into(connection, request, DISK_TIMEOUT_SECONDS, into)
         return into
 
-    async def store_chunk(self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview) -> None:
-        """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
-        Full."""
+    async def store_chunks(self, node: NodeRecord, signed_ticket: bytes, encrypted: Mapping[bytes, memoryview]) -> None:
+        """Put chunks on a node, by id; they are durable when this returns. Raises: Corrupt (not the id's), Full."""
         async with self._connected(node) as connection:
             ticket = lane_pb2.PresentRequest(signed_ticket=signed_ticket)
             shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
-            request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
-            await WRITE.ask(connection, request, DISK_TIMEOUT_SECONDS, encrypted)
+            await write_bundle(connection, shown.handle, encrypted, DISK_TIMEOUT_SECONDS)
             node.is_empty = False
 
     async def call(

@@ -23,14 +23,17 @@ from collective.catalog import Catalog, holdings
 from collective.catalog.recovery import missing_pages
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
+from collective.core.batching import Batcher
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
 from collective.core.tasks import end_all
 from collective.transfer.content.fetch_window import fetch_each
+from collective.transfer.content.small_chunks import SMALL_BYTES
 from collective.transfer.nodes.absent_nodes import members_with_only_silent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import HOLDERS_AT_ONCE, RemoteCopies
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
@@ -110,6 +113,7 @@ class ChunkRepair:
 
     def __post_init__(self) -> None:
         self.losses = LossDetector(self.catalog, self.nodes)
+        self._writes = WeakValueDictionary[int, Batcher[tuple[bytes, memoryview], None]]()  # by the node's record
 
     async def tick(self, now: float) -> None:
         """Serve each queue when it is due, until all are idle, which may take days. `now` in monotonic seconds."""
@@ -223,13 +227,11 @@ class ChunkRepair:
         size_bytes = sum(size for _, size in lacking)
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
-            # a ticket for the whole file would end too early on a thin line, or with any right that is withdrawn
-            signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], len(encrypted))
             while len(nodes) > 1:
                 with contextlib.suppress(Full, Misconfigured):  # a broken inode cannot be replaced
-                    return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)
+                    return await self._store(nodes[0], id_, encrypted)
                 del nodes[0]
-            return await self.nodes.client.store_chunk(nodes[0], signed, id_, encrypted)
+            return await self._store(nodes[0], id_, encrypted)
 
         async with self._reserving:  # files that fit one by one would fill the disk together, and none be whole
             nodes = await self.nodes.all_for_writing(version[1], self._reserved_bytes + size_bytes)
@@ -240,3 +242,15 @@ class ChunkRepair:
                 size_bytes -= stored_bytes
         finally:
             self._reserved_bytes -= size_bytes
+
+    async def _store(self, node: NodeRecord, id_: bytes, encrypted: memoryview) -> None:
+        """Small chunks of concurrent fetches share a ticket, a call and the disk's syncs."""
+
+        async def write(chunks: list[tuple[bytes, memoryview]]) -> None:
+            # a ticket for a whole file would end too early on a thin line, or with any right that is withdrawn
+            signed, _ = self.tickets.upload(self.catalog.own_domain, b"", sum(len(chunk) for _, chunk in chunks))
+            await self.nodes.client.store_chunks(node, signed, dict(chunks))
+
+        if len(encrypted) > SMALL_BYTES:
+            return await write([(id_, encrypted)])
+        return await self._writes.setdefault(id(node), Batcher(write)).submit((id_, encrypted))

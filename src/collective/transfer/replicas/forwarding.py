@@ -161,7 +161,11 @@ class RemoteCopies:
         part = chunk.encrypted[first * ENCRYPTED_SEGMENT_BYTES : (first + count) * ENCRYPTED_SEGMENT_BYTES]
         began, sharing = self.catalog.clock.monotonic(), self._reading[holder.domain]
         try:
-            await holder.read(*chunk.place, first, count, part, hashes=False)
+            opened = await holder.ready(with_content=True) if len(chunk.encrypted) <= ENCRYPTED_SEGMENT_BYTES else None
+            if opened and len(opened.sealed) == len(part) > opened.layout.size_bytes:  # the file came with its ticket
+                part[:] = opened.sealed
+            else:
+                await holder.read(*chunk.place, first, count, part, hashes=False)
         except CollectiveError as error:
             self._failed(holder, chunk, error)
             return

@@ -25,10 +25,12 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
+from collective.core.batching import Batcher
 from collective.core.errors import Corrupt, NotFound, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
-from collective.transfer.nodes.chunk_lists import chunks_of_pages, distinct, list_chunks, unlisted_chunks
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import feed_pb2
 
 COMPARED_AT_ONCE = 256
@@ -62,6 +64,11 @@ class LossDetector:
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
     _losses_pause: Backoff = field(default_factory=lambda: Backoff(LOSSES_SECONDS))
     _comparison: _Comparison = field(default_factory=_Comparison)
+
+    def __post_init__(self) -> None:
+        self._lookups = Batcher[Chunks, dict[bytes, NodeRecord]](
+            lambda lists: self.nodes.holding_in_reach(b"", distinct(chunk for chunks in lists for chunk in chunks))
+        )
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. Raises: Unreachable."""
@@ -188,9 +195,9 @@ class LossDetector:
     async def lacking(self, version: Version) -> list[tuple[bytes, int]]:
         """(id, encrypted size) of the version's chunks that no node in reach has. Notes those that were repaired."""
         chunks = chunks_of_pages(stored_pages(self.catalog.reader, version))
-        there = await self.nodes.holding_in_reach(version[0], chunks)
+        there = await self._lookups.submit(chunks)
         for node in self.nodes.all():
-            elsewhere = (id_ for id_, holder in there.items() if id_ in node.missing and holder is not node)
+            elsewhere = (id_ for id_, _ in chunks if id_ in node.missing and there.get(id_, node) is not node)
             self._repaired.setdefault(node.address, set()).update(elsewhere)
         return [chunk for chunk in chunks if chunk[0] not in there]
 
