@@ -29,7 +29,7 @@ from collective.transfer.time_slices import by_count
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
-TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
+TOGETHER_FILES, TOGETHER_BYTES = 1024, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 PINS_SECONDS = 2.0  # between two looks at the pins during a download
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
