@@ -3,8 +3,8 @@
     python benchmarks/fetching.py [--delay MS] [--rate MBIT] [--folders 1000x20000 3x30000000]
 
 Two network namespaces with a line between them (40 ms and 50 Mbit/s unless told otherwise). bob fetches alice's folder.
-Then alice loses her disk, and fetches what bob has pinned. The time of `pin` includes up to 8 s until the
-coordinator looks at its pins; that of the repair counts from the coordinator's start. Needs root and nftables.
+Then alice loses her disk, and fetches what bob has pinned. The time of the repair counts from the
+coordinator's start. Needs root and nftables.
 """
 
 from __future__ import annotations
