@@ -53,7 +53,4 @@ def test_homes_behind_an_untrusted_relay(federation: Federation, tmp_path: Path)
         bob.ok("get", "/media/film", tmp_path / "last")
         assert (tmp_path / "last").read_bytes() == content
         for home in (alice, bob):
-            log = (home.path / "coordinator.log").read_text()
             assert "two different entries" not in home.ok("status").out
-            for event in ('.unexpected"', "rpc.handler_failed", "Traceback"):
-                assert event not in log

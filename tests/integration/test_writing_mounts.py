@@ -8,6 +8,7 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from support.file_calls import Side, compare_calls
+from support.file_calls import Side, compare_calls, outcome
 from support.homes import Federation, Home, wait_for
 from support.networks import require_namespaces
 from support.processes import processes_of
@@ -802,3 +803,14 @@ def test_an_open_folder_whose_removal_is_refused_shows_its_files(federation: Fed
         wait_for(lambda: folder.exists() and os.listdir(folder) == ["new"], "the folder to come back")
     finally:
         os.close(descriptor)
+
+
+@pytest.mark.long
+def test_programs_that_are_killed_leave_what_the_mount_shows(alice: Home, tmp_path: Path) -> None:
+    one = mounted(alice, tmp_path / "one")
+    command = [sys.executable, "-m", "support.killed_programs", one, "1000"]
+    assert not subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True)
+    shown = Side(one).everything()
+    alice.ok("umount", one.parent)
+    two = Side(mounted(alice, tmp_path / "two"))
+    wait_for(lambda: outcome(Side.everything, two) == shown, "the same files at the next mount")

@@ -52,6 +52,7 @@ def federation(tmp_path: Path) -> Iterator[Federation]:
         yield made
     finally:
         made.close()
+    made.assert_no_internal_errors()
 
 
 @pytest.fixture

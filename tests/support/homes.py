@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import select
 import signal
 import socket
@@ -23,6 +24,7 @@ DEADLINE_SECONDS = 40.0
 LEAST_REST_SECONDS, MOST_REST_SECONDS = 0.05, 1.5
 FIRST_PORT = 20_000
 PORTS_PER_WORKER = 2_000
+INTERNAL_ERROR = re.compile(r'Traceback|never (retrieved|awaited)|\.(unexpected|handler_failed|answer_refused)"')
 
 
 def _own_ports() -> Iterator[int]:
@@ -334,3 +336,11 @@ class Federation:
     def close(self) -> None:
         for home in self.homes.values():
             home.close()
+
+    def assert_no_internal_errors(self) -> None:
+        """A task that dies, or an exception that no code expects, may show in nothing but a log."""
+        for log in self.root.glob("*/*.log"):
+            with contextlib.suppress(OSError):  # the test broke its disk
+                text = log.read_text(errors="replace")
+                if found := INTERNAL_ERROR.search(text):
+                    raise AssertionError(f"{log}: {text[found.start() :][:2000]}")
