@@ -649,6 +649,24 @@ async def test_a_signal_ends_a_direct_read_of_what_is_away_and_no_other(
         assert (await patient.communicate())[0] == film[: 4 * KIB]
 
 
+@pytest.mark.parametrize("read", ["mapped[0]", "threading.Thread(target=mapped.read_byte).start()"])
+async def test_a_program_that_waits_for_a_mapped_page_can_be_killed(
+    mounted: Mounted, names: MemoryNames, sources: MemorySources, read: str
+) -> None:
+    names.make_file(b"film", pattern_bytes(1, 12 * MIB))
+    sources.failure = Unreachable("the node is starting")
+    program = f"""import mmap, os, sys, threading
+mapped = mmap.mmap(os.open(sys.argv[1], os.O_RDONLY), 4096, prot=mmap.PROT_READ, offset={8 * MIB})
+mapped.madvise(mmap.MADV_RANDOM)
+{read}"""
+    async with mounted() as library:
+        reader = await asyncio.create_subprocess_exec(sys.executable, "-c", program, library / "film")
+        await until(lambda: any(fill[0] for fill in sources.fills))
+        reader.terminate()
+        async with asyncio.timeout(10):
+            assert await reader.wait() == -signal.SIGTERM
+
+
 async def test_a_large_direct_read_waits_for_a_home_that_restarts(
     mounted: Mounted, names: MemoryNames, sources: MemorySources
 ) -> None:

@@ -341,17 +341,14 @@ class Operations(pyfuse3.Operations):
         return self._file_info(opened, flags, ctx.pid, direct=bool(direct))
 
     def _file_info(self, opened: OpenedFile, flags: int, thread: int, *, direct: bool) -> pyfuse3.FileInfo:
-        if flags & os.O_DIRECT:
-            self._interrupts.openers[opened.handle] = thread
+        self._interrupts.openers[opened.handle] = thread, bool(flags & os.O_DIRECT)
         if direct:
             self.direct_io.handles.add(opened.handle)
         return pyfuse3.FileInfo(fh=opened.handle, direct_io=direct, keep_cache=opened.keep_cache)
 
     @_in_time
     async def read(self, fh: int, off: int, size: int) -> bytes:
-        read = self._files.read(fh, off, size)
-        if fh in self._interrupts.openers:
-            read = self._interrupts.watch(fh, read)
+        read = self._interrupts.watch(fh, self._files.read(fh, off, size))
         return await read  # type: ignore[return-value]  # any buffer will do
 
     @_in_time

@@ -1,9 +1,10 @@
-"""Ends the waiting O_DIRECT reads of a program that received SIGINT, SIGTERM or SIGKILL.
+"""Ends the waiting reads of a program that is killed; with O_DIRECT also if it handles SIGINT or SIGTERM.
 
-The kernel waits for such reads uninterruptibly and sends no FUSE_INTERRUPT, so pending signals are polled in /proc.
-pyfuse3 does not say who reads: the process that opened the file is watched.
+The kernel waits uninterruptibly for O_DIRECT reads, and for a page that it reads without read-ahead: after read-ahead
+has failed, or in a file that is mapped for random access. pyfuse3 passes on no FUSE_INTERRUPT and does not say who
+reads, so the pending signals of the process that opened the file are polled in /proc.
 
-Source: fuse_direct_IO in the kernel's fs/fuse/file.c.
+Source: fuse_direct_IO and fuse_read_folio in the kernel's fs/fuse/file.c.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import asyncio
 import errno
 from collections.abc import Awaitable
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from signal import SIGINT, SIGKILL, SIGTERM
 from typing import TypeVar
@@ -19,23 +21,29 @@ from typing import TypeVar
 from collective.mount.kernel.deadlines import Worker
 
 T = TypeVar("T")
+Opener = tuple[int, bool]  # the thread that opened a file, and whether with O_DIRECT
 POLL_SECONDS = 0.5
+KILLED = 1 << (SIGKILL - 1)  # the kernel marks every thread so when any signal ends a process
 ENDING_SIGNALS = sum(1 << (number - 1) for number in (SIGINT, SIGKILL, SIGTERM))
 
 
 class Interrupts:
-    """One timer serves all reads. `openers`: by handle, the thread that opened it with O_DIRECT."""
+    """One timer serves all reads."""
 
     def __init__(self) -> None:
-        self.openers: dict[int, int] = {}
-        self._reads: dict[Worker, tuple[int, asyncio.TimerHandle]] = {}  # the opener, and the timer at its start
+        self.openers: dict[int, Opener] = {}  # by handle
+        self._reads: dict[Worker, tuple[Opener, asyncio.TimerHandle]] = {}  # with the timer at its start
         self._timer: asyncio.TimerHandle | None = None
+
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()  # to find it is a system call in Python 3.11
 
     async def watch(self, handle: int, read: Awaitable[T]) -> T:
         """What `read` returns. Raises: OSError (EINTR)."""
-        worker = asyncio.current_task()
+        worker = asyncio.current_task(self._loop)
         assert worker is not None
-        self._timer = self._timer or worker.get_loop().call_later(POLL_SECONDS, self._poll)
+        self._timer = self._timer or self._loop.call_later(POLL_SECONDS, self._poll)
         self._reads[worker] = self.openers[handle], self._timer
         try:
             return await read
@@ -49,7 +57,7 @@ class Interrupts:
 
     def _poll(self) -> None:
         slow = {worker: opener for worker, (opener, timer) in self._reads.items() if timer is not self._timer}
-        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll) if self._reads else None
+        self._timer = self._loop.call_later(POLL_SECONDS, self._poll) if self._reads else None
         ending = set(filter(_is_ending, set(slow.values())))
         for worker, opener in slow.items():
             if opener in ending:
@@ -57,12 +65,22 @@ class Interrupts:
                 worker.cancel()
 
 
-def _is_ending(thread: int) -> bool:
-    """Whether a thread of its process sleeps uninterruptibly while one of `ENDING_SIGNALS` is pending."""
+def _is_ending(opener: Opener) -> bool:
+    """Whether a thread of its process sleeps uninterruptibly while a signal is pending that ends the read.
+
+    A program that handles its signal keeps its buffered reads: a failed one of a mapped file would be SIGBUS.
+    """
+    thread, is_direct = opener
     with suppress(OSError):
-        for task in Path(f"/proc/{thread}/task").iterdir():
-            status = dict(line.partition(b":\t")[::2] for line in (task / "status").read_bytes().splitlines())
-            own, shared, blocked = (int(status[key], 16) for key in (b"SigPnd", b"ShdPnd", b"SigBlk"))
-            if status[b"State"].startswith(b"D") and (own | shared) & ~blocked & ENDING_SIGNALS:
-                return True
+        state, pending = _state_and_signals(Path(f"/proc/{thread}"))
+        if is_direct or state == b"Z" or pending & KILLED:  # spares a look at each thread of a media server
+            signals = ENDING_SIGNALS if is_direct else KILLED
+            threads = map(_state_and_signals, Path(f"/proc/{thread}/task").iterdir())
+            return any(state == b"D" and pending & signals for state, pending in threads)
     return False
+
+
+def _state_and_signals(task: Path) -> tuple[bytes, int]:
+    status = dict(line.partition(b":\t")[::2] for line in (task / "status").read_bytes().splitlines())
+    own, shared, blocked = (int(status[key], 16) for key in (b"SigPnd", b"ShdPnd", b"SigBlk"))
+    return status[b"State"][:1], (own | shared) & ~blocked
