@@ -40,6 +40,18 @@ def test_the_least_recently_used_goes_first() -> None:
     assert cache.peek("b") is None
 
 
+def test_an_overcommitted_cache_shrinks_at_the_next_request() -> None:
+    cache, slots = SlotCache(16 * MIB), []
+    for key in range(4):
+        slots.append(cache.obtain(key, 8 * MIB, 0.0, ahead=False, overcommit=True))
+        slots[-1].pins = 1
+    assert cache.obtain("next", 8 * MIB, 0.0, ahead=False) is None
+    for slot in slots:
+        slot.pins = 0
+    obtain(cache, "next")
+    assert cache.allocated_bytes == 16 * MIB
+
+
 def test_what_a_reader_passed_goes_before_everything() -> None:
     cache = SlotCache(16 * MIB)
     obtain(cache, "old")

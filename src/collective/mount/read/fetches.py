@@ -24,7 +24,7 @@ from functools import partial
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.layout import SEGMENT_BYTES, stretches
 from collective.core.observe import Observer
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, is_set_within
 from collective.mount.library_interface import Source
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content
@@ -34,6 +34,7 @@ from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
+SLOW_SECONDS = 1.0  # a reader does not wait for the slot of an older fetch
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
@@ -61,10 +62,14 @@ class Fetches:
         self._ahead_count = 0
         self._all = FetchQueue()
         self._lines: defaultdict[str, RemoteQueue] = defaultdict(RemoteQueue)
-        self.count = 0
-        """Under way now."""
+        self._now = asyncio.get_running_loop().time
+        self._began: dict[_Fetch, float] = {}  # of those under way, the oldest first
         self._deferred: dict[Content, None] = {}  # their read-ahead waits for a fetch to end
         self.is_shut = False
+
+    @property
+    def count(self) -> int:
+        return len(self._began)
 
     def check_open(self) -> None:
         """Raises: Unreachable once shut."""
@@ -87,7 +92,7 @@ class Fetches:
 
     def _begin_ahead(self, content: Content, source: Source, *, is_copy: bool) -> bool:
         """The same for its copies, or for its other readers. Whether all that they want was begun."""
-        now = asyncio.get_running_loop().time()
+        now = self._now()
         step = step_of(source)
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
@@ -135,7 +140,7 @@ class Fetches:
             for counting in queues:
                 counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
-            self.count += 1
+            self._began[fetch] = self._now()
             fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
             self._tasks.start(self._fill_slot(content, source, slot, fetch, fill))
 
@@ -148,7 +153,7 @@ class Fetches:
                 queues.append(line.copies)
             elif content.size_bytes >= PLAYED_BYTES and content.readahead.proven_bytes:
                 queues.append(line.films)
-                line.played_at = asyncio.get_running_loop().time()
+                line.played_at = self._now()
         return queues
 
     def _window(self, content: Content, source: Source, *, is_copy: bool) -> tuple[FetchQueue, int]:
@@ -161,7 +166,7 @@ class Fetches:
     def beside_film(self, source: Source) -> RemoteQueue | None:
         """The line to the source's home, if that is distant and a film plays from there."""
         line = self._lines.get(source.distant_home or "")
-        return line if line and asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS else None
+        return line if line and self._now() - line.played_at < ACTIVE_SECONDS else None
 
     @asynccontextmanager
     async def deadline(self, source: Source) -> AsyncIterator[None]:
@@ -177,7 +182,7 @@ class Fetches:
                 waiting.remove(own)
         for other in waiting:
             if not other.expired():
-                other.reschedule(asyncio.get_running_loop().time() + seconds)
+                other.reschedule(self._now() + seconds)
 
     async def wait_for(self, slot: Slot, needed: int) -> None:
         """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""
@@ -189,13 +194,17 @@ class Fetches:
                 raise error.bare()
 
     async def pin(self, content: Content, index: int) -> Slot:
-        """The slot of a block, once the cache has room for it; it stays until `unpin`."""
-        now = asyncio.get_running_loop().time
-        while (slot := self._cache.obtain((content.key, index), content.block_size(index), now(), ahead=False)) is None:
+        """The slot of a block, once the cache has room for it; it stays until `unpin`. The cache is overcommitted
+        while a fetch is slow, or readers of one silent home would hold up those of all others."""
+        key, size_bytes = (content.key, index), content.block_size(index)
+        while True:
+            now = self._now()
+            left = next(iter(self._began.values()), now) + SLOW_SECONDS - now
+            if (slot := self._cache.obtain(key, size_bytes, now, ahead=False, overcommit=left <= 0)) is not None:
+                slot.pins += 1
+                return slot
             self._unpinned.clear()
-            await self._unpinned.wait()
-        slot.pins += 1
-        return slot
+            await is_set_within(self._unpinned, left)
 
     def unpin(self, slot: Slot) -> None:
         slot.pins -= 1
@@ -230,7 +239,7 @@ class Fetches:
             for queue in fetch.queues:
                 queue.remove(fetch.done)
             self._ahead_count -= fetch.ahead
-            self.count -= 1
+            del self._began[fetch]
             fetch.done.set_result(error)
             self.unpin(slot)
             self._resume_read_ahead(content, failed=error is not None)
