@@ -621,6 +621,32 @@ async def test_readers_of_what_is_away_hold_up_no_other_and_can_be_killed(
         assert outputs <= sums
 
 
+async def test_readers_of_a_silent_home_hold_up_no_other(
+    mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are more than the kernel's default of background requests, and than the cache has slots."""
+    silent, there = pattern_bytes(1, 40 * MIB), pattern_bytes(2, 5 * MIB)
+    names.make_file(b"silent", silent)
+    names.make_file(b"there", there)
+    real, asked, back = MemorySource.fill, [], asyncio.Event()
+
+    async def fill(source: MemorySource, index: int, first: int, count: int, out: memoryview) -> None:
+        if len(source._data) == len(silent):
+            asked.append(index)
+            await back.wait()
+        await real(source, index, first, count, out)
+
+    monkeypatch.setattr(MemorySource, "fill", fill)
+    async with mounted(cache_size_bytes=16 * MIB) as library:
+        dd, places = ("dd", f"if={library}/silent", "bs=1", "count=9"), range(MIB, len(silent), 2 * MIB)
+        readers = [await asyncio.create_subprocess_exec(*dd, f"skip={at}", stdout=subprocess.PIPE) for at in places]
+        async with asyncio.timeout(10):
+            await until(lambda: len(asked) >= len(readers))
+            assert await away((library / "there").read_bytes) == there
+        back.set()
+        assert [(await reader.communicate())[0] for reader in readers] == [silent[at : at + 9] for at in places]
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 async def test_a_signal_ends_a_direct_read_of_what_is_away_and_no_other(
     mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch, number: int

@@ -26,7 +26,6 @@ from collective.mount.kernel.mount_point import (
     find_mount,
     mark_unmounted,
     raise_read_ahead,
-    raise_request_limit,
     real_directory,
     unmount,
 )
@@ -274,15 +273,6 @@ def test_only_a_newline_ends_a_line_of_the_mount_table(tmp_path: Path, name: str
 
 def test_read_ahead_of_what_is_not_mounted_is_told(tmp_path: Path) -> None:
     assert "mount table" in raise_read_ahead(tmp_path, 1 << 20)
-
-
-def test_the_kernel_may_have_more_requests_under_way(tmp_path: Path) -> None:
-    """Where it lets us say so."""
-    folder = tmp_path / "297"  # not 1048617, which is how stat(2) encodes 0:297
-    folder.mkdir()
-    assert raise_request_limit("0:297", tmp_path) == int((folder / "max_background").read_text()) == 128
-    assert (folder / "congestion_threshold").read_text() == "96"
-    assert raise_request_limit("0:45", tmp_path) == 12
 
 
 def test_what_fusermount_said_stands_in_the_reason(tmp_path: Path) -> None:

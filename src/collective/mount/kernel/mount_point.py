@@ -5,9 +5,7 @@ no process: it is empty and belongs to the user who mounts. Nothing here may tou
 wait for it.
 
 The kernel's read-ahead is raised here too, once the mount is there. By default the kernel asks for 128 KiB at a time,
-however much the file system could give; only root may raise that, in the settings of the mount's backing device. It
-also has at most twelve such requests under way in the whole mount, and reads nothing ahead beyond nine; the mount's
-owner may raise that, in the settings of its FUSE connection.
+however much the file system could give; only root may raise that, in the settings of the mount's backing device.
 """
 
 from __future__ import annotations
@@ -29,9 +27,6 @@ MOUNT_KIND = "fuse.collective"
 MOUNT_TABLE = Path("/proc/self/mountinfo")
 LOCKS = Path("/proc/locks")
 BACKING_DEVICES = Path("/sys/class/bdi")
-CONNECTIONS = Path("/sys/fs/fuse/connections")
-REQUESTS = 128  # of the kernel's read-ahead and write-back, under way at once
-DEFAULT_REQUESTS = 12  # the kernel's own limit
 FUSE_DEVICE = Path("/dev/fuse")
 FUSE_SETTINGS = Path("/etc/fuse.conf")
 COMMAND_SECONDS = 20.0
@@ -128,22 +123,6 @@ def raise_read_ahead(directory: Path, size_bytes: int) -> str:
     except OSError as error:
         return f"{knob}: {error.strerror}; as root: echo {size_bytes // 1024} > {knob}"
     return ""
-
-
-def raise_request_limit(device: str, connections: Path = CONNECTIONS) -> int:
-    """Let the kernel have `REQUESTS` requests of its read-ahead under way at once in the mount with this device
-    (`major:minor`). Returns how many it may have now.
-
-    Source: the kernel's fs/fuse/control.c. The folder's name is the kernel's own device number, which is the minor
-    number alone: the major one of a FUSE mount is 0.
-    """
-    folder = connections / device.removeprefix("0:")
-    try:
-        (folder / "max_background").write_text(str(REQUESTS))
-        (folder / "congestion_threshold").write_text(str(REQUESTS * 3 // 4))  # the kernel's own ratio
-    except OSError:  # in a container, say, where that file system is not mounted
-        return DEFAULT_REQUESTS
-    return REQUESTS
 
 
 def _unescape(text: str) -> str:

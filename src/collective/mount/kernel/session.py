@@ -33,16 +33,11 @@ from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
+from collective.mount.kernel.background_limit import BackgroundLimit
 from collective.mount.kernel.cache_invalidation import Invalidator
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
-from collective.mount.kernel.mount_point import (
-    DEFAULT_REQUESTS,
-    Mountpoint,
-    find_mount,
-    raise_read_ahead,
-    raise_request_limit,
-)
+from collective.mount.kernel.mount_point import Mountpoint, find_mount, raise_read_ahead
 from collective.mount.kernel.no_flush import NoFlush
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Nursery
@@ -95,8 +90,8 @@ async def run_mount(
             refusals = _Refusals(observer)
             stack.callback(PYFUSE3_LOG.removeHandler, refusals)
             PYFUSE3_LOG.addHandler(refusals)
-            preallocation = Preallocation(operations.preallocate)
-            own: list[OwnHandler] = [preallocation, operations.direct_io]
+            preallocation, limit = Preallocation(operations.preallocate), BackgroundLimit()
+            own: list[OwnHandler] = [limit, preallocation, operations.direct_io]
             if writing is not None:
                 invalidator.on_change = writing.refresh
                 own.append(NoFlush())  # a read-only mount ends all flushes with its answer to the first
@@ -107,7 +102,8 @@ async def run_mount(
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
                 async with _serving(library, reader, files, invalidator, observer) as serving:
-                    await _configure(mountpoint.directory, reader, files, settings, observer)
+                    await _configure(mountpoint.directory, limit, files, settings, observer)
+                    reader.allow_waiting(limit.requests)
                     on_ready()
                     await asyncio.wait({serving})
             finally:
@@ -156,20 +152,17 @@ def _mount(
 
 
 async def _configure(
-    directory: Path, reader: ContentReader, files: OpenFiles, settings: MountSettings, observer: Observer
+    directory: Path, limit: BackgroundLimit, files: OpenFiles, settings: MountSettings, observer: Observer
 ) -> None:
-    """Wait until the mount answers, and raise the kernel's limits for it. Raises: Unreachable."""
+    """Wait until the mount answers, and raise the kernel's read-ahead for it. Raises: Unreachable."""
     try:
         await asyncio.to_thread(os.stat, directory)
     except OSError as error:
         raise Unreachable(f"{directory} is mounted but does not answer: {error.strerror}") from None
     problem = raise_read_ahead(directory, settings.kernel_read_ahead_bytes)
-    requests = DEFAULT_REQUESTS
     if (entry := find_mount(directory)) is not None:
-        requests = raise_request_limit(entry.device)
         files.is_locked = entry.is_locked
-    reader.allow_waiting(requests)
-    observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=requests, reason=problem)
+    observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=limit.requests, reason=problem)
 
 
 @contextlib.asynccontextmanager

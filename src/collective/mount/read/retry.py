@@ -3,7 +3,7 @@
 Theory: an attempt that reached no home is repeated, after a tenth of a second, then twice as long, up to a second,
 until it succeeds or the deadline passes. The deadline counts from when the content's homes went away, so that reads
 fail at once when they have been gone for long, also reads of files that were never read before. Not all reads wait:
-the kernel allows a number of requests of its read-ahead in a mount (kernel/mount_point), and these must not block reads
+the kernel allows a number of requests of its read-ahead (kernel/background_limit), and these must not block reads
 of other files. The others get the error at once; where that was read-ahead, the kernel asks again when a program comes
 to the place.
 """
