@@ -40,14 +40,11 @@ def test_the_least_recently_used_goes_first() -> None:
     assert cache.peek("b") is None
 
 
-def test_an_overcommitted_cache_shrinks_at_the_next_request() -> None:
-    cache, slots = SlotCache(16 * MIB), []
+def test_a_lowered_capacity_counts_from_the_next_new_slot() -> None:
+    cache = SlotCache(32 * MIB)
     for key in range(4):
-        slots.append(cache.obtain(key, 8 * MIB, 0.0, ahead=False, overcommit=True))
-        slots[-1].pins = 1
-    assert cache.obtain("next", 8 * MIB, 0.0, ahead=False) is None
-    for slot in slots:
-        slot.pins = 0
+        obtain(cache, key)
+    cache.capacity_bytes = 16 * MIB
     obtain(cache, "next")
     assert cache.allocated_bytes == 16 * MIB
 

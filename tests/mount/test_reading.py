@@ -542,3 +542,31 @@ async def test_the_next_episode_is_fetched_in_steps_on_a_thin_line(
         reader.fetch_edge(film)
         await until(lambda: sources.filled_bytes == 4 * MIB)
     assert {count for _, _, count in sources.fills} == {2}
+
+
+async def test_readers_keep_their_cache_beside_those_of_a_silent_home(
+    reader: ContentReader,
+    film: VersionReference,
+    names: MemoryNames,
+    sources: MemorySources,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    real, back, size = MemorySource.fill, asyncio.Event(), 12 * MIB
+
+    async def fill(source: MemorySource, *arguments) -> None:
+        if len(source._data) == SIZE:
+            await back.wait()
+        await real(source, *arguments)
+
+    monkeypatch.setattr(MemorySource, "fill", fill)
+    monkeypatch.setattr("collective.mount.read.fetches.SLOW_SECONDS", 0.01)
+    waiting = asyncio.gather(*(reader.read(reader.open(film), at, 1) for at in range(MIB, SIZE, 2 * MIB)))
+    await until(lambda: reader._fetches.count == 20)
+    inos = [names.make_file(b"%d" % seed, pattern_bytes(seed, size)) for seed in (2, 3)]
+    others = [reader.open(names.content(names.get(ino))) for ino in inos]
+    for offset in range(0, size, 128 * KIB):
+        for content in others:
+            await reader.read(content, offset, 128 * KIB)
+    assert sources.filled_bytes < 3 * size
+    back.set()
+    await waiting

@@ -33,7 +33,7 @@ from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
-from collective.mount.kernel.background_limit import BackgroundLimit
+from collective.mount.kernel.background_limit import REQUESTS, BackgroundLimit
 from collective.mount.kernel.cache_invalidation import Invalidator
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
@@ -48,7 +48,7 @@ from collective.mount.writer import Writer
 
 PYFUSE3_LOG = logging.getLogger("pyfuse3")
 IDLE_WORKERS = 8  # tasks kept waiting for requests
-MAXIMUM_WORKERS = 128  # requests answered at one time; the kernel queues the rest
+MAXIMUM_WORKERS = 2 * REQUESTS  # requests answered at one time; read-ahead that waits leaves half for other calls
 
 
 async def run_mount(

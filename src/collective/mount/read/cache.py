@@ -9,8 +9,6 @@ that uses a slot across an `await` pins it; a pinned slot is never reused.
     a reader who waits     unpinned: passed ones first, then the least recently used, then unread prefetch
     read-ahead             the same, but never prefetched bytes that their reader has not come to yet
 
-When all are pinned, a reader may overcommit: it gets a slot beyond the capacity. The next requests give that back.
-
 Pure: no event loop, no clock; `now` is an argument.
 """
 
@@ -73,10 +71,10 @@ class Slot:
 
 
 class SlotCache:
-    """At most `capacity_bytes` of slots, unless overcommitted. Not thread-safe: one event loop owns it."""
+    """At most `capacity_bytes` of slots; once that is lowered, the next new slot shrinks it. One event loop owns it."""
 
     def __init__(self, capacity_bytes: int) -> None:
-        self._capacity_bytes = capacity_bytes
+        self.capacity_bytes = capacity_bytes
         self.allocated_bytes = 0  # buffers in use and spare
         self._slots: OrderedDict[BlockKey, Slot] = OrderedDict()  # least recently used first
         self._spare: dict[int, list[mmap.mmap]] = {}
@@ -91,9 +89,7 @@ class SlotCache:
             self._slots.move_to_end(key)
         return slot
 
-    def obtain(
-        self, key: BlockKey, size_bytes: int, now: float, *, ahead: bool, overcommit: bool = False
-    ) -> Slot | None:
+    def obtain(self, key: BlockKey, size_bytes: int, now: float, *, ahead: bool) -> Slot | None:
         """The slot of this block of `size_bytes`, made when there is none; None when no room can be made now.
 
         `ahead` asks as read-ahead (see the table above).
@@ -101,7 +97,7 @@ class SlotCache:
         slot = self.find(key)
         if slot is not None:
             return slot
-        buffer = self._buffer(size_bytes, now, ahead=ahead, overcommit=overcommit)
+        buffer = self._buffer(size_bytes, now, ahead=ahead)
         if buffer is None:
             return None
         slot = Slot(key, size_bytes, buffer, memoryview(buffer)[:size_bytes])
@@ -119,23 +115,20 @@ class SlotCache:
         """The slot of this block, without using it."""
         return self._slots.get(key)
 
-    def _buffer(self, size_bytes: int, now: float, *, ahead: bool, overcommit: bool) -> mmap.mmap | None:
+    def _buffer(self, size_bytes: int, now: float, *, ahead: bool) -> mmap.mmap | None:
         wanted = max(SEGMENT_BYTES, 1 << (size_bytes - 1).bit_length())
         while True:
-            if (spare := self._spare.get(wanted)) and self.allocated_bytes <= self._capacity_bytes:
+            if (spare := self._spare.get(wanted)) and self.allocated_bytes <= self.capacity_bytes:
                 return spare.pop()
-            if self.allocated_bytes + wanted <= self._capacity_bytes:
-                break
+            if self.allocated_bytes + wanted <= self.capacity_bytes:
+                self.allocated_bytes += wanted
+                return fresh_buffer(wanted, large_pages=False)  # most are asked for a few segments at first
             if self._free_spare():
                 continue
-            if (victim := self._victim(now, ahead=ahead)) is not None:
-                self._evict(victim)
-            elif overcommit:
-                break
-            else:
+            victim = self._victim(now, ahead=ahead)
+            if victim is None:
                 return None
-        self.allocated_bytes += wanted
-        return fresh_buffer(wanted, large_pages=False)  # most are asked for a few segments at first
+            self._evict(victim)
 
     def _free_spare(self) -> bool:
         """Give back one spare buffer of whatever size."""

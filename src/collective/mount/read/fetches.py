@@ -34,7 +34,7 @@ from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
-SLOW_SECONDS = 1.0  # a reader does not wait for the slot of an older fetch
+SLOW_SECONDS = 1.0
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
@@ -63,13 +63,13 @@ class Fetches:
         self._all = FetchQueue()
         self._lines: defaultdict[str, RemoteQueue] = defaultdict(RemoteQueue)
         self._now = asyncio.get_running_loop().time
-        self._began: dict[_Fetch, float] = {}  # of those under way, the oldest first
+        self._running: dict[_Fetch, tuple[float, Slot]] = {}  # since when, and into which slot
         self._deferred: dict[Content, None] = {}  # their read-ahead waits for a fetch to end
         self.is_shut = False
 
     @property
     def count(self) -> int:
-        return len(self._began)
+        return len(self._running)
 
     def check_open(self) -> None:
         """Raises: Unreachable once shut."""
@@ -107,7 +107,7 @@ class Fetches:
             if span is None:
                 return True
             index = span.start // content.block_bytes
-            slot = self._cache.obtain((content.key, index), content.block_size(index), now, ahead=True)
+            slot = self._obtain(content, index, ahead=True)
             if slot is None:
                 content.readahead.give_back(span)
                 break
@@ -140,7 +140,7 @@ class Fetches:
             for counting in queues:
                 counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
-            self._began[fetch] = self._now()
+            self._running[fetch] = self._now(), slot
             fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
             self._tasks.start(self._fill_slot(content, source, slot, fetch, fill))
 
@@ -194,17 +194,19 @@ class Fetches:
                 raise error.bare()
 
     async def pin(self, content: Content, index: int) -> Slot:
-        """The slot of a block, once the cache has room for it; it stays until `unpin`. The cache is overcommitted
-        while a fetch is slow, or readers of one silent home would hold up those of all others."""
-        key, size_bytes = (content.key, index), content.block_size(index)
-        while True:
-            now = self._now()
-            left = next(iter(self._began.values()), now) + SLOW_SECONDS - now
-            if (slot := self._cache.obtain(key, size_bytes, now, ahead=False, overcommit=left <= 0)) is not None:
-                slot.pins += 1
-                return slot
+        """The slot of a block, once the cache has room for it; it stays until `unpin`."""
+        while (slot := self._obtain(content, index, ahead=False)) is None:
             self._unpinned.clear()
-            await is_set_within(self._unpinned, left)
+            await is_set_within(self._unpinned, SLOW_SECONDS)
+        slot.pins += 1
+        return slot
+
+    def _obtain(self, content: Content, index: int, *, ahead: bool) -> Slot | None:
+        """The slots of slow fetches come on top of the cache's size, or one silent home would hold up every reader."""
+        now = self._now()
+        slow = {slot for began, slot in self._running.values() if now - began >= SLOW_SECONDS}
+        self._cache.capacity_bytes = self._settings.cache_size_bytes + sum(len(slot.buffer) for slot in slow)
+        return self._cache.obtain((content.key, index), content.block_size(index), now, ahead=ahead)
 
     def unpin(self, slot: Slot) -> None:
         slot.pins -= 1
@@ -239,7 +241,7 @@ class Fetches:
             for queue in fetch.queues:
                 queue.remove(fetch.done)
             self._ahead_count -= fetch.ahead
-            del self._began[fetch]
+            del self._running[fetch]
             fetch.done.set_result(error)
             self.unpin(slot)
             self._resume_read_ahead(content, failed=error is not None)
