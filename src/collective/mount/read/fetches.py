@@ -34,7 +34,7 @@ from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
-SLOW_SECONDS = 1.0
+SLOW_SECONDS = 1.0  # after that, a fetch's slot does not count against the cache's size
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 

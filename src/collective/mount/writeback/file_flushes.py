@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from collective.catalog import Reader
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
@@ -32,7 +31,7 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
-from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
+from collective.mount.writeback.send_queue import IsCommitted, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
@@ -73,7 +72,7 @@ class FileFlusher:
         clock: Clock,
         observer: Observer,
         queue_of: Callable[[bytes], StoreQueue],
-        library: Reader,
+        is_committed: IsCommitted,
     ) -> None:
         self._journal = journal
         self._dirty = dirty
@@ -82,7 +81,7 @@ class FileFlusher:
         self._clock = clock
         self._observer = observer
         self._queue_of = queue_of
-        self._is_committed = library.has_change
+        self._is_committed = is_committed
         self._under_way: dict[int, Flush] = {}  # by ino
         self._journalled: dict[QueuedChange, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None

@@ -81,8 +81,9 @@ class WriteBack:
         self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
         uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
+        is_committed = self._library.has_change
         self._contents = FileFlusher(
-            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, self._library
+            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, is_committed
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet

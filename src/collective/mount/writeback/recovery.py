@@ -66,15 +66,25 @@ def take_up(
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
-    # Earlier releases dropped the content of a replaced save and kept its rename, which would show an empty file.
     unsent = {(one.store_id, ino & NUMBER_MASK) for ino, one in (newest | files).items()}
+    for store_id, number in _saves_without_content(library, operations, unsent):
+        contents.cancel_names(queue_of(store_id), number, ticket=0)
+    return operations
+
+
+def _saves_without_content(
+    library: Reader, operations: Sequence[OperationRecord], unsent: set[tuple[bytes, int]]
+) -> Iterator[tuple[bytes, int]]:
+    """(store id, inode number) of the empty files that an `unsent` save replaces; each is added to `unsent`.
+
+    A journal of an earlier release may keep their renames without their contents, which would show an empty file.
+    """
     for record in reversed(operations):
         saved, replaced = record.operation.rename.inode, record.operation.rename.replaced_inode
         key = record.store_id, replaced
         if replaced and (record.store_id, saved) in unsent and key not in unsent and _is_empty(library, *key):
             unsent.add(key)
-            contents.cancel_names(queue_of(record.store_id), replaced, 0)
-    return operations
+            yield key
 
 
 def _is_empty(library: Reader, store_id: bytes, number: int) -> bool:

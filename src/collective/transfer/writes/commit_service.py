@@ -171,7 +171,7 @@ class CommitService:
             barrier = _Batch((), self.catalog.own_domain, False, asyncio.get_running_loop().create_future(), [])
             self._waiting[store_id].append(barrier)
             await barrier.done
-        await self.catalog.write(lambda: None)
+        await self.catalog.write(lambda: None)  # the writer thread works in order
 
     def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
         """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
