@@ -161,8 +161,10 @@ async def test_a_rewrite_is_not_sent_before_a_full_disk_takes_it(world: World, m
     assert world.listing() == {b"text": b"second"}
 
 
-@pytest.mark.parametrize("is_linked", [False, True])
-async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(world: World, is_linked: bool) -> None:
+@pytest.mark.parametrize(("is_linked", "is_readable"), [(False, True), (True, True), (True, False)])
+async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(
+    world: World, is_linked: bool, is_readable: bool
+) -> None:
     """The second save inherits an expectation, as if it removed the file with that write."""
     async with mounted(world) as mount:
         old = await mount.put(b"text", b"old")
@@ -173,5 +175,25 @@ async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(world: Wo
         await mount.write(old, 0, b"edited")
         mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
         mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
+    tree, failure = world.catalog.reader.tree, None if is_readable else Unreachable("the disk fails")
+    with patch.object(tree, "get", wraps=tree.get, side_effect=failure):
+        await replayed(world, world.killed())
+    assert world.listing() == {b"backup": b"edited", b"text": b"second"}
+
+
+@pytest.mark.parametrize("is_changed_elsewhere", [False, True])
+async def test_the_next_save_expects_a_write_that_overtook_it(
+    world: World, mount: Mount, is_changed_elsewhere: bool
+) -> None:
+    old = await mount.put(b"text", b"old")
+    link(mount, old, b"backup")
+    await mount.replay.wait()
+    first = await save_expecting(mount, old)
+    mount.rename(await mount.put(b"tmp", LARGE), b"tmp", b"text", first)
+    mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
+    await mount.write(old, 0, b"edited")
+    await mount.replay.flush(world.store_id, world.ino(old))
+    if is_changed_elsewhere:
+        world.write(old, b"another's")
     await replayed(world, world.killed())
-    assert set(world.listing().values()) == {b"edited", b"second"}
+    assert world.read(b"text") == (b"another's" if is_changed_elsewhere else LARGE)

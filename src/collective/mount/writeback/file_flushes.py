@@ -29,7 +29,7 @@ from collective.core.tasks import is_set_within
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
-from collective.mount.writeback.flush import Flush, fill_create
+from collective.mount.writeback.flush import Flush, expect_content, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import IsCommitted, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
@@ -325,6 +325,8 @@ class FileFlusher:
         seqs: list[int] = []
         arrived: list[Flush] = []
         for item in batch:
+            if not item.operation_seq and item.refusal is None and not item.is_surprise:
+                self._update_preconditions(queue, item)
             flush = self._journalled.pop(item, None)
             if flush is None:
                 if item.refusal is None:
@@ -339,6 +341,14 @@ class FileFlusher:
             else:
                 self._not_taken(flush, item.refusal)
         return Settled(seqs, arrived, any(item.is_surprise for item in batch))
+
+    def _update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
+        """This mount's own content is no conflict for a queued removal."""
+        for item in queue.outdated_by(committed):
+            change = committed.operation.set_content
+            item.operation.ClearField("expectations")
+            expect_content(item.operation, change.inode, change.content)
+            self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation)
 
     async def _store(self, flush: Flush) -> None:
         """Upload the content, journal its operation and give that to the queue; tried again until it works."""

@@ -24,7 +24,7 @@ from types import TracebackType
 from collective.catalog import Reader
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Unreachable
+from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
@@ -154,12 +154,15 @@ class WriteBack:
         return operations
 
     def _has_name(self, file: DirtyFile, create: feed_pb2.TreeOperation | None) -> bool:
-        """Whether the file has a name once everything queued is committed."""
+        """Whether the file has a name once everything queued is committed. True if the library cannot say."""
         number = file.ino & NUMBER_MASK
         with self._library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
             count = int(create is not None and not self._library.has_change(create.id))
-            with suppress(CollectiveError):
+            try:
                 count += self._library.tree.get(file.ino).link_count
+            except CollectiveError as error:
+                if not isinstance(error, NotFound):
+                    return True
             for one in self._queue(file.store_id).operations_on(number):
                 if not self._library.has_change(one.id):
                     replaced = 0 if one.rename.flags else one.rename.replaced_inode

@@ -176,6 +176,14 @@ class StoreQueue:
         """The queued changes of an inode's names and attributes, without its create."""
         return (item.operation for item in self._by_inode.get(number, ()))
 
+    def outdated_by(self, content: QueuedChange) -> list[QueuedChange]:
+        """The removals that expect what a content replaces. Cancellation can move one behind a write to a hard link."""
+        if content.change is None:
+            return []
+        operation = content.operation
+        others = (item for item in self._by_inode.get(operation.set_content.inode, ()) if item.operation.expectations)
+        return [item for item in others if item.operation.expectations == operation.expectations]
+
     def cancel_names(self, number: int, ticket: int, is_committed: IsCommitted) -> list[QueuedChange]:
         """Rewrite what follows the `ticket` of a discarded, uncommitted content (cancellation). Returns what changed.
 
@@ -343,6 +351,8 @@ class StoreQueue:
             if item.change is not None:
                 size += item.change.ByteSize()
                 item.takes_content = False
+            if not item.operation_seq and any(not self.schedule.is_taken(one.ticket) for one in self.outdated_by(item)):
+                break  # what they must expect depends on the answer
         return batch
 
     async def _send(self, batch: list[QueuedChange]) -> None:
