@@ -1839,6 +1839,26 @@ async def test_a_file_stays_replaced_here_while_others_still_see_it(
     assert not len(mount.writing.view.overlay)
 
 
+async def test_compare_and_set_changes_show_beside_a_cancelled_save(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    mount, _ = await mount_of_bob(home)
+    old = await create(mount, top(mount), b"text", b"old")
+    await mount.files.link(old.ino, top(mount), b"backup")
+    await mount.settled()
+    async with held_uploads(mount):
+        for name in (b"first", b"second"):
+            await create(mount, top(mount), name, LOG)
+            await mount.files.rename((top(mount), name), (top(mount), b"text"), 0)
+        mount.writing.write_back.drop_removed()
+        await submitted(mount.writing.write_back)
+        await create(mount, top(mount), b"first", b"again")
+        assert await shown(mount) == {b"backup": b"old", b"first": b"again", b"text": LOG}
+        assert (await mount.files.link(old.ino, top(mount), b"another")).link_count == 2
+
+
 @pytest.mark.parametrize(("is_own", "saves"), [(True, 1), (True, 2), (False, 2)])
 async def test_a_waiting_save_with_a_backup_link_keeps_what_another_mount_wrote(
     home: Home, monkeypatch: pytest.MonkeyPatch, is_own: bool, saves: int

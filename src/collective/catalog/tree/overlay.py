@@ -121,6 +121,16 @@ class Overlay:
                     with suppress(NotFound, Refused):
                         self.refresh_content(override.ino)
 
+    def settle_name(self, seq: int, parent: int, name: bytes) -> None:
+        """As `settle`, of one name that the operation changed. `parent` is an inode number."""
+        for override in self._touched.pop(seq):
+            if isinstance(override, NameOverride) and (override.parent % MAX_NUMBER, override.name) == (parent, name):
+                override.pending -= 1
+                if not override.pending:
+                    self._forget(override)
+            else:
+                self._touched.add(seq, [override])
+
     def refresh_content(self, ino: int) -> Node | None:
         """Show an overridden file with the base's present content; the override's node. Raises: as the base's `get`."""
         if (override := self.nodes.get(ino)) is None:

@@ -144,6 +144,8 @@ class TreeView:
         """Leave these changes of this mount to the database."""
         self.committed.refresh()  # first: a folder that is shown from memory hides what the database has in it
         self.overlay.settle(settled.seqs)
+        for seq, parent, name in settled.vacated:
+            self.overlay.settle_name(seq, parent, name)
         for flush in settled.arrived:
             if self.overlay.overrides(flush.file.ino):
                 self._show_content(flush)

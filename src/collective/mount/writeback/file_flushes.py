@@ -44,11 +44,12 @@ SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall ask
 
 class Settled(NamedTuple):
     """The records that count no more, and the contents that the home's database shows with them. `has_surprises`: an
-    operation did not end as it was asked."""
+    operation did not end as it was asked. `vacated`: (seq, parent, name) of the sources of cancelled renames."""
 
     seqs: list[int]
     arrived: Sequence[Flush] = ()
     has_surprises: bool = False
+    vacated: Sequence[tuple[int, int, bytes]] = ()
 
 
 @dataclass
@@ -324,6 +325,7 @@ class FileFlusher:
         """End the flushes of a batch, and leave what no home takes."""
         seqs: list[int] = []
         arrived: list[Flush] = []
+        vacated: list[tuple[int, int, bytes]] = []
         for item in batch:
             if not item.operation_seq and item.refusal is None and not item.is_surprise:
                 self._update_preconditions(queue, item)
@@ -331,7 +333,8 @@ class FileFlusher:
             if flush is None:
                 if item.refusal is None:
                     seqs += item.seqs
-                    if item.operation_seq and item.operation_seq not in item.seqs:
+                    if item.vacated is not None:
+                        vacated.append((item.operation_seq, *item.vacated))
                         self._journal.settle([item.operation_seq])
                 else:
                     queue.leave(item, item.refusal)
@@ -340,7 +343,7 @@ class FileFlusher:
                 arrived.append(flush)
             else:
                 self._not_taken(flush, item.refusal)
-        return Settled(seqs, arrived, any(item.is_surprise for item in batch))
+        return Settled(seqs, arrived, any(item.is_surprise for item in batch), vacated)
 
     def _update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
         """This mount's own content is no conflict for a queued removal."""

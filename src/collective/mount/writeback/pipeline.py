@@ -474,7 +474,7 @@ class WriteBack:
         Raises: Unreachable when what is queued could not be sent the last time, or waits for a stalled upload.
         """
         if (queue := self._queues.get(store_id)) is not None:
-            concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
+            concerned = queue.concerning(keys_of(operation, of_directory=of_directory), operation.link.inode)
             await self._finished_unless_stalled(queue, concerned, is_patient=False)
 
     async def settle(self, store_id: bytes, inode: int) -> None:

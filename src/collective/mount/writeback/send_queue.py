@@ -74,6 +74,7 @@ class QueuedChange:
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
+    vacated: tuple[int, bytes] | None = None  # (parent, name): the source of a rename that was cancelled there
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
 
@@ -176,6 +177,10 @@ class StoreQueue:
         """The queued changes of an inode's names and attributes, without its create."""
         return (item.operation for item in self._by_inode.get(number, ()))
 
+    def concerning(self, keys: Keys, number: int) -> list[int]:
+        """As the schedule's, and with the removals of an inode that `cancel_names` moved: they keep their keys."""
+        return [*self.schedule.concerning(keys), *(item.ticket for item in self._by_inode.get(number, ()))]
+
     def outdated_by(self, content: QueuedChange) -> list[QueuedChange]:
         """The removals that expect what a content replaces. Cancellation can move one behind a write to a hard link."""
         if content.change is None:
@@ -203,8 +208,10 @@ class StoreQueue:
             self._index(item)
             if giver is not None:
                 item.seqs.append(items[giver].seqs.pop())
+                rename = items[giver].operation.rename
+                items[giver].vacated = rename.from_parent, rename.from_name
                 if not item.operation.expectations:  # rewritten, it may remove the replaced file's last name
-                    kept = items[giver].operation.rename.replaced_inode
+                    kept = rename.replaced_inode
                     earlier = (one.operation for one in self._by_inode[kept] if one.ticket < item.ticket)
                     item.operation.expectations.extend(expectations_of(kept, earlier))
             if item.ticket == self._last_removal and operation is not None and operation.HasField("rename"):
