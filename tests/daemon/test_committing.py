@@ -511,5 +511,5 @@ async def test_each_lease_beyond_the_limit_recalls_the_oldest(
     for inode in (1, 2, 3):
         await leased(mount, inode)
     await until(lambda: recalled == [1])
-    coordinator.service.created(1, [((STORE, 3), (STORE, 4))])
+    coordinator.service.created(1, [(STORE, 4)])
     await until(lambda: recalled == [1, 2])

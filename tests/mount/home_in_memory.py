@@ -80,9 +80,8 @@ class MemoryCommitter:
         self.coordinator.check()
         await asyncio.sleep(0)
         self.coordinator.check()
-        for parent, made in implicit_leases(store_id, operations):  # made under a lease, it is its maker's too
-            if parent is None or self.coordinator.holders.get(parent) is self:
-                self.coordinator.holders[made] = self
+        for made in implicit_leases(store_id, operations, is_own=True):
+            self.coordinator.holders.setdefault(made, self)
         outcomes, _ = commit_operations(
             self.coordinator.catalog.writer,
             store_id,

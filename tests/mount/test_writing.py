@@ -1859,6 +1859,23 @@ async def test_compare_and_set_changes_show_beside_a_cancelled_save(
         assert (await mount.files.link(old.ino, top(mount), b"another")).link_count == 2
 
 
+async def test_a_folder_that_is_sent_after_a_recall_shows_what_others_put_there(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    mount, other = await home.mount(), await home.mount()
+    async with held_uploads(mount):
+        await create(mount, top(mount), b"notes", LOG)
+        await mount.files.rename((top(mount), b"notes"), (top(mount), b"notes.old"), 0)
+        notes = await mount.files.make(top(mount), b"notes", folder())
+        await create(other, top(other), b"recalls")
+    await mount.settled()
+    today = await create(other, notes.ino, b"today")
+    await other.settled()
+    assert mount.files.lookup(notes.ino, b"today").ino == today.ino
+
+
 @pytest.mark.parametrize(("is_own", "saves"), [(True, 1), (True, 2), (False, 2)])
 async def test_a_waiting_save_with_a_backup_link_keeps_what_another_mount_wrote(
     home: Home, monkeypatch: pytest.MonkeyPatch, is_own: bool, saves: int

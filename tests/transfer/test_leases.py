@@ -148,26 +148,17 @@ def test_a_directory_that_is_being_changed_is_not_lent() -> None:
     assert table.ask(2, THERE, 0.1).granted
 
 
-def test_a_directory_made_under_a_lease_belongs_to_its_maker() -> None:
-    """Only with the parent's lease, and never one that somebody else has."""
+@pytest.mark.parametrize("mode", [stat.S_IFREG, stat.S_IFDIR])
+def test_a_new_inode_is_leased_to_its_maker_without_the_folders_lease(mode: int) -> None:
+    changes = [submit_pb2.StagedOperation(operation={"create": {"parent": 1, "inode": 9, "mode": mode}})]
+    assert any(implicit_leases(HERE[0], changes, is_own=False)) == (mode == stat.S_IFREG)
+    (made,) = implicit_leases(HERE[0], changes, is_own=True)
     table = table_with(1, 2)
-    assert not table.created(1, HERE, THERE, 0.0)
-    table.ask(1, HERE, 0.0)
-    assert table.created(1, HERE, THERE, 0.0)
-    assert table.ask(2, THERE, 0.1).recall == 1
-    table.ask(2, (b"s" * 32, 3), 0.1)
-    assert not table.created(1, HERE, (b"s" * 32, 3), 0.1)
-
-
-def test_a_new_file_belongs_to_its_maker_without_the_folders_lease() -> None:
-    """As in another member's DataStore."""
-    change = submit_pb2.StagedOperation(operation={"create": {"parent": 1, "inode": 9, "mode": stat.S_IFREG}})
-    ((parent, file),) = implicit_leases(HERE[0], [change])
-    table = table_with(1, 2)
-    assert not table.created(3, parent, file, 0.0)
-    assert not table.created(1, parent, file, TERM_SECONDS)
-    assert table.created(1, parent, file, 0.0)
-    assert table.ask(2, file, 0.1).recall == 1
+    assert not table.created(3, made, 0.0)
+    assert not table.created(1, made, TERM_SECONDS)
+    assert table.created(1, made, 0.0)
+    assert not table.created(2, made, 0.0)
+    assert table.ask(2, made, 0.1).recall == 1
 
 
 def test_a_session_that_holds_very_many_is_asked_for_the_oldest() -> None:

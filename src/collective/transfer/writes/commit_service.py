@@ -129,7 +129,7 @@ class CommitService:
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
             self._with_chunks(store_id, sound, can_upload_again) as chunk_ids,
-            self._changing(session, store_id, sound, compare_and_set=compare_and_set),
+            self._changing(session, store, sound, compare_and_set=compare_and_set),
         ):
             if here and compare_and_set:
                 reply = await self._commit(store_id, sound, self.catalog.own_domain, compare_and_set=True)
@@ -216,21 +216,22 @@ class CommitService:
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
             self._with_chunks(store.feed_id, sound, can_upload_again),
-            self._changing(session, store.feed_id, sound, compare_and_set=False),
+            self._changing(session, store, sound, compare_and_set=False),
         ):
             return await self.outbox_sender.enqueue(store, sound, malformed)
 
     @asynccontextmanager
     async def _changing(
-        self, session: int | None, store_id: bytes, operations: Sequence[Change], *, compare_and_set: bool
+        self, session: int | None, store: DataStore, operations: Sequence[Change], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
         """Prevent that other sessions change the same directories from memory."""
-        directories = touched_directories(store_id, operations)
+        directories = touched_directories(store.feed_id, operations)
         if session is None:
-            directories |= ordering_directories(store_id, operations)
+            directories |= ordering_directories(store.feed_id, operations)
         async with self.leases.changing(session, directories, compare_and_set=compare_and_set):
             if session is not None:
-                self.leases.created(session, implicit_leases(store_id, operations))
+                is_own = store.owner == self.catalog.own_domain
+                self.leases.created(session, implicit_leases(store.feed_id, operations, is_own=is_own))
             yield
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
@@ -249,7 +250,7 @@ class CommitService:
         sound, malformed = self._sort_out(request.operations, member)
         # no mount's lease is recalled for changes that will be refused, wherever they are meant for
         touching = within_rights(self.catalog.writer, store, sound, member, self.catalog.clock.wall())
-        async with self._changing(None, store.feed_id, touching, compare_and_set=request.exact):
+        async with self._changing(None, store, touching, compare_and_set=request.exact):
             reply = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
         return with_refusals(reply, malformed)
 
@@ -257,7 +258,7 @@ class CommitService:
         """Commit what was queued while the own DataStore was unverified."""
         if compare_and_set:  # `submit` holds the directories
             return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=True)
-        async with self._changing(None, store.feed_id, operations, compare_and_set=False):
+        async with self._changing(None, store, operations, compare_and_set=False):
             return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
 
     def _sort_out(self, operations: Sequence[Change], writer: str) -> tuple[list[Change], Malformed]:

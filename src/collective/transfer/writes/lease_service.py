@@ -253,10 +253,10 @@ class LeaseService:
         """Whether no mount has made names in the directory from memory, or is about to."""
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
 
-    def created(self, session: int, made: Iterable[tuple[Directory | None, Directory]]) -> None:
+    def created(self, session: int, made: Iterable[Directory]) -> None:
         """Grant the `implicit_leases` to the session, before others can see the new inodes."""
-        for parent, directory in made:
-            self.table.created(session, parent, directory, self._clock.monotonic())
+        for directory in made:
+            self.table.created(session, directory, self._clock.monotonic())
         self._recall_oldest(session)
 
     async def _until_recovered(self) -> None:

@@ -139,12 +139,10 @@ class LeaseTable:
         """Whether no mount changes the directory from memory, or waits to do so."""
         return now >= self.quiet_until and directory not in self._wanted and self.holder(directory, now) is None
 
-    def created(self, session: int, parent: Directory | None, directory: Directory, now: float) -> bool:
-        """A new directory inside a leased one, or a new file, is leased to the same session; whether it is. Called
-        before the creation is committed: no other process can know its number yet."""
-        is_live = session in self._sessions and self._sessions[session].expires > now
-        is_entitled = is_live if parent is None else self.holder(parent, now) == session
-        if not is_entitled or self.holder(directory, now) not in (None, session):
+    def created(self, session: int, directory: Directory, now: float) -> bool:
+        """A new directory or file is leased to its maker's session; whether it is. Called before the creation is
+        committed: no other process can know its number yet."""
+        if not self.lapses_in(session, now) or self.holder(directory, now) not in (None, session):
             return False
         self._give(session, directory, now)
         return True

@@ -119,11 +119,11 @@ def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.Staged
 
 
 def implicit_leases(
-    store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]
-) -> Iterator[tuple[Directory | None, Directory]]:
-    """(parent, what is made) of each directory that is created, and of each file that comes without its content: its
-    maker is about to write it. A file's lease needs no parent's, which mounts do not take in others' DataStores."""
+    store_id: bytes, operations: Iterable[submit_pb2.StagedOperation], *, is_own: bool
+) -> Iterator[Directory]:
+    """Each file that is created without its content, which its maker is about to write, and in an own DataStore each
+    new directory. The mount counts on that lease even if the parent's was recalled while the create waited."""
     for change in operations:
         create = change.operation.create
-        if stat.S_ISDIR(create.mode) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
-            yield (store_id, create.parent) if stat.S_ISDIR(create.mode) else None, (store_id, create.inode)
+        if (is_own and stat.S_ISDIR(create.mode)) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
+            yield store_id, create.inode
