@@ -37,7 +37,7 @@ from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
-from collective.core.errors import Full, Refused, Unreachable
+from collective.core.errors import Full, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.health.access_document import access_document
 from collective.identity import open_ticket
@@ -781,6 +781,14 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
     store = AsyncMock(side_effect=Unreachable("node-01 does not answer"))
     with pytest.raises(Unreachable, match=r"^node-01"):
         await anext(world.maker().remote.bring(film, pages, chunks_of_pages(pages), store))
+    recipient = AsyncMock(send=store, present=AsyncMock(return_value=set()))
+    monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", Mock(return_value=recipient))
+    forwarded = film, pages, chunks_of_pages(pages), control_pb2.OfferCopyReply(), 0
+    with pytest.raises(Unreachable, match=r"^node-01"):
+        await anext(world.maker().remote.send(*forwarded))
+    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("bob is away")))
+    with pytest.raises(NotFound, match="bob is away"):
+        await anext(world.maker().remote.send(*forwarded))
 
 
 async def test_a_host_that_is_back_gets_its_copies_at_once(world: World) -> None:

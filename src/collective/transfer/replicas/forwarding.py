@@ -45,6 +45,10 @@ LAST_RESORT, FAILED = 1e-3, 1e-6  # as speeds: of a holder that is away or has o
 SPEED_KEPT_SECONDS = 120.0  # then a holder that was slow or failed is asked again, which may cost a timeout
 
 
+class _NoHolder(Unreachable):
+    """None gave a chunk."""
+
+
 class _Line(NamedTuple):
     """What a holder's last read showed."""
 
@@ -117,7 +121,7 @@ class RemoteCopies:
                             await holder.check(*chunk.place)
             else:
                 reasons = "; ".join(chunk.failures.values()) or "no other copy"
-                raise Unreachable(f"a lost chunk is nowhere to be had: {reasons}")
+                raise _NoHolder(f"a lost chunk is nowhere to be had: {reasons}")
             yield size
 
     async def _fill(self, chunk: _Chunk, holders: list[Holder], whole: list[str], *, striped: bool) -> list[Holder]:
@@ -210,11 +214,10 @@ class RemoteCopies:
         try:
             there = await client.present(chunks)
             missing = [chunk for chunk in chunks if chunk[0] not in there]
-            try:
-                async for size_bytes in self.bring(version, pages, missing, store):
-                    yield size_bytes
-            except Unreachable as error:  # about this version: the member may take others
-                raise NotFound(error.message) from error
+            async for size_bytes in self.bring(version, pages, missing, store):
+                yield size_bytes
+        except _NoHolder as error:  # about this version: the member may take others
+            raise NotFound(error.message) from error
         finally:
             await client.aclose()
 
