@@ -32,7 +32,7 @@ RIGHTS = {"read": feed_pb2.READ, "write": feed_pb2.WRITE, "delete": feed_pb2.DEL
     "--until",
     default="",
     metavar="TIME",
-    help="When the rights end: 30d, or a date such as 2027-01-31 (default: never).",
+    help="When the rights end: 30d, or a date as YYYY-MM-DD (default: never).",
 )
 @json_option
 def grant(path: str, rights: str, subject: str, until: str) -> None:
@@ -140,9 +140,9 @@ def _until_milliseconds(text: str) -> int:
         try:
             seconds = now + parse_duration(text)
         except Misconfigured:
-            raise Refused(f"{text!r} is neither a duration nor a date", "write 30d or 2027-01-31") from None
+            raise Refused(f"{text!r} is neither a duration nor a date", "write 30d, or a date as YYYY-MM-DD") from None
     if not now < seconds < LAST_MOMENT_SECONDS:
-        raise Refused(f"{text!r} is no time that a grant can end at", "write one to come, such as 30d or 2027-01-31")
+        raise Refused(f"{text!r} is no time that a grant can end at", "write one to come, such as 30d")
     return int(seconds * 1000)
 
 
