@@ -515,6 +515,19 @@ async def test_no_chunk_is_blamed_for_a_failure_of_the_whole_disk_or_process(
     assert (read_all(store, chunk.id), store.missing(b"", 9)) == (chunk.encrypted, [])
 
 
+async def test_a_shortage_is_forgotten_and_an_error_of_the_disk_is_not(
+    store: ChunkStore, make_chunk: MakeChunk
+) -> None:
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    for number, remembered in ((errno.EMFILE, False), (errno.EIO, True), (errno.EMFILE, True)):
+        with opening_fails(number), patch("os.fsync", side_effect=OSError(number, "")), pytest.raises(Misconfigured):
+            store.check(chunk.id)
+        assert store.status().disk_errors
+        store.look()
+        assert bool(store.status().disk_errors) == remembered
+
+
 async def test_a_broken_inode_does_not_delay_the_return_of_other_chunks(
     tmp_path: Path, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

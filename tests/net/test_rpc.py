@@ -256,6 +256,17 @@ async def test_unexpected_exceptions_tell_the_caller_nothing(wires, recorder):
     assert "secret detail" in (await recorder.seen("rpc.handler_failed"))["error"]
 
 
+async def test_a_shortage_of_descriptors_is_named_to_the_own_home_alone(wires):
+    async def fail(caller, request):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    await wires.serve(table(Ping=fail, Status=fail))
+    with pytest.raises(CollectiveError, match="ulimit -n"):
+        await wires.ask(wires.channels("alice", "client"), "/collective.v1.Control/Status")
+    with pytest.raises(CollectiveError, match="its owner sees the cause"):
+        await wires.ask(wires.channels(), PING)
+
+
 async def test_a_peers_unreachable_does_not_end_other_calls(wires):
     """An error that the peer raised says nothing about the channel: a stream on it goes on."""
     more = asyncio.Event()

@@ -7,6 +7,7 @@ import errno
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -201,3 +202,11 @@ def test_nothing_is_loaded_before_a_visitor_comes() -> None:
         "sys.exit(bool({'aiohttp', 'prometheus_client'} & set(sys.modules)))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+async def test_a_shortage_of_descriptors_is_named_with_its_remedy() -> None:
+    sources = replace(World().sources(), report=Mock(side_effect=OSError(errno.EMFILE, "")))
+    async with listen_http("127.0.0.1:0", sources, [], SILENT) as address:
+        status, text = await ask(address, "/metrics")
+    assert status == 503
+    assert "ulimit -n" in text

@@ -32,7 +32,7 @@ from collective.chunks.chunk_file import BriefWait, BrokenFileError, trailer_byt
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
-from collective.core.disk_errors import disk_error, is_shortage, lacks_inodes
+from collective.core.disk_errors import Shortage, disk_error, is_shortage, lacks_inodes
 from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -375,7 +375,7 @@ class ChunkStore:
         with self._lock:
             if errors:  # that chunks cannot be read matters most
                 self._note(min(errors, key=lambda error: refuses_only_changes(error.message)))
-            elif isinstance(self._last_disk_error, Unreachable):  # until now
+            elif isinstance(self._last_disk_error, Unreachable | Shortage):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
 
     def _list_again(self) -> None:
@@ -503,6 +503,8 @@ class ChunkStore:
 
     def _note(self, error: CollectiveError | None) -> None:
         """Count what only the disk's owner can mend. The lock is held."""
+        if isinstance(error, Shortage) and not isinstance(self._last_disk_error, Shortage | None):
+            return  # `look` would forget the disk's own errors with it
         if isinstance(error, Misconfigured | Unreachable):
             self._disk_errors += 1
             self._last_disk_error = error.bare()

@@ -8,7 +8,13 @@ import os
 from collective.core.errors import CollectiveError, Full, Misconfigured
 
 INODES_HINT = "delete files on it, or make its file system anew with more inodes (`df -i` counts them)"
+THREADS_HINT = "raise the limit: `ulimit -u`, TasksMax= in a unit, --pids-limit of a container; or free memory"
 HUNG_HINT = "look at `dmesg`, and at the disk's cable, power or server; it is used again as soon as it answers"
+
+
+class Shortage(Misconfigured):
+    """Descriptors or memory ran out, which may pass by itself."""
+
 
 _OTHER_OWNER = "run as the user whom it belongs to, or give it to this one with `sudo chown -R`"
 _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
@@ -34,13 +40,14 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
         "its folders are on different disks",
         "keep them on one file system; mount a mergerfs pool with `-o ignorepponrename=true`",
     ),
-    errno.EMFILE: (Misconfigured, "too many files are open", "raise the limit: `ulimit -n`, LimitNOFILE= in a unit"),
+    errno.EMFILE: (Shortage, "too many files are open", "raise the limit: `ulimit -n`, LimitNOFILE= in a unit"),
     errno.EFBIG: (
         Misconfigured,
         "a file may not be so large",
         "raise the limit: `ulimit -f`, LimitFSIZE= in a unit; or use another file system than FAT",
     ),
-    errno.ENFILE: (Misconfigured, "too many files are open on this machine", "raise it: `sysctl fs.file-max`"),
+    errno.ENFILE: (Shortage, "too many files are open on this machine", "raise it: `sysctl fs.file-max`"),
+    errno.ENOMEM: (Shortage, "memory is short", "free some, or raise the limit: MemoryMax= in a unit"),
 }
 
 
@@ -63,6 +70,14 @@ def disk_error(error: OSError, what: str) -> CollectiveError:
 def is_shortage(error: BaseException | None) -> bool:
     """Whether descriptors or memory ran out, which says nothing about the file."""
     return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+
+
+def unexpected_error(error: Exception) -> CollectiveError:
+    """What a caller is told of a foreign exception in a handler: only a shortage, which any code may meet, is named."""
+    if isinstance(error, OSError) and is_shortage(error):
+        named = disk_error(error, "the coordinator or node cannot answer")
+        return CollectiveError(named.message, named.hint).local()  # of no kind: it says nothing about the request
+    return CollectiveError("internal error at the other side")
 
 
 def lacks_inodes(folder: str | os.PathLike[str]) -> bool:

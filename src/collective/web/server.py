@@ -14,6 +14,7 @@ from collections.abc import Set
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from collective.core.disk_errors import is_shortage, unexpected_error
 from collective.core.errors import CollectiveError, codes_of
 from collective.web.dashboard.pages import add_dashboard
 from collective.web.metrics import add_metrics
@@ -53,7 +54,11 @@ def _guarded(names: Set[str]) -> Middleware:
             response = await handler(request)
         except CollectiveError as error:
             status = 503 if codes_of(error).exit_code == 3 else 500
-            response = web.Response(status=status, text=f"{error.message}\n")
+            response = web.Response(status=status, text=f"{error}\n")
+        except OSError as error:
+            if not is_shortage(error):
+                raise
+            response = web.Response(status=503, text=f"{unexpected_error(error)}\n")
         if not response.prepared:
             response.headers.setdefault("X-Content-Type-Options", "nosniff")
             response.headers.setdefault("Cache-Control", "no-store")

@@ -60,7 +60,8 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                     if process:
                         raise Unreachable(
                             f"this home's coordinator, process {process}, does not answer",
-                            "it is very busy, or its container is paused; `collective logs` says what it did",
+                            "it is very busy, its container is paused, or it has too many files open (`ulimit -n`,"
+                            " LimitNOFILE= in a unit); `collective logs` says what it did",
                         ) from None
                     raise
         if need_running:

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
 
 from collective.core.buffers import BufferPool
+from collective.core.disk_errors import unexpected_error
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable, kind_name
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
@@ -249,7 +250,7 @@ class IncomingCalls:
             self._fail(header, Corrupt("the call cannot be decoded"))
         except Exception as error:
             self._observer.error("lane.handler_failed", method=header.method, error=f"{type(error).__name__}: {error}")
-            self._fail(header, CollectiveError("internal error at the other side"))
+            self._fail(header, unexpected_error(error))
         else:
             task = asyncio.current_task()
             self._reply(FrameKind.REPLY, header, reply_head, views, self._lent.get(task) if task else None)

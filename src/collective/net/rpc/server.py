@@ -22,6 +22,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from collective.core.clock import Clock
+from collective.core.disk_errors import unexpected_error
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, codes_of, kind_name
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
@@ -189,15 +190,15 @@ class RpcServer:
     async def _fail(
         self, name: str, context: grpc.aio.ServicerContext[Any, Any], caller: Caller, error: Exception
     ) -> None:
-        """Count the error and send it to the caller; an unexpected one is logged, and tells the caller nothing."""
+        """Count the error and send it to the caller; an unexpected one is logged, and its text is not sent."""
+        is_other = caller.identity is not None and caller.identity.member_domain != self._trust.own_domain
         if isinstance(error, CollectiveError):
             self._count(name, type(error).__name__)
-            is_other = caller.identity is not None and caller.identity.member_domain != self._trust.own_domain
             await _abort(context, error, outside=is_other)
         elif not isinstance(error, grpc.aio.AbortError):
             self._count(name, "internal")
             self._observer.error("rpc.handler_failed", method=name, error=f"{type(error).__name__}: {error}")
-            await _abort(context, CollectiveError("internal error at the other side"))
+            await _abort(context, unexpected_error(error), outside=is_other)
 
 
 async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveError, *, outside: bool = False) -> None:
