@@ -1,4 +1,4 @@
-"""Makes two small homes as a release leaves them, for tests/daemon/test_golden_home.py, which says how to run this.
+"""Makes two small homes as a release leaves them, for integration/test_golden_home.py, which says how to run this.
 
 It runs in a checkout of that release, so it uses nothing of this one: only the command line, and `support.homes`.
 """
