@@ -81,3 +81,26 @@ def test_dials_that_lost_the_race_and_writes_to_a_lost_connection_print_nothing(
     assert "a real fault" in done.stderr
     assert "ConnectionResetError" not in done.stderr
     assert "SSL" not in done.stderr
+
+
+AT_THE_THREAD_LIMIT = """
+import asyncio, threading
+from unittest.mock import Mock
+from collective.core.disk_threads import ElasticPool, unless_hung
+from collective.daemon.runtime import WriterThread, exit_within, run
+
+async def main():
+    asyncio.get_running_loop().set_default_executor(ElasticPool())
+    write = WriterThread()
+    threading.Thread.start = Mock(side_effect=RuntimeError("can't start new thread"))
+    exit_within(30, Mock())
+    unless_hung(Mock(), int)
+    return await asyncio.gather(write(int), *(asyncio.to_thread(abs, -number) for number in (1, 2, 3)))
+
+print(run(main()))
+"""
+
+
+def test_a_process_works_and_stops_at_the_thread_limit() -> None:
+    command = [sys.executable, "-c", AT_THE_THREAD_LIMIT]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout == "[0, 1, 2, 3]\n"

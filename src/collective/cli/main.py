@@ -16,6 +16,7 @@ import click
 from collective import __version__
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
+from collective.core.disk_errors import THREADS_HINT
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, Refused, codes_of
 from collective.core.pasted import option_words
 
@@ -128,8 +129,7 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
             hint = f"files here belong to another user, as after a command with sudo; to take them: {back}"
         return Refused(f"{error.strerror or error}{where}", hint)
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
-        hint = "raise the limit: `ulimit -u`, TasksMax= in a unit, --pids-limit of a container; or free memory"
-        return Misconfigured("this machine allows no more threads", hint)
+        return Misconfigured("this machine allows no more threads", THREADS_HINT)
     if isinstance(error, UnicodeError):
         for word in filter(re.compile("[\udc80-\udcff]").search, words):  # how Python reads bytes that are no text
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")

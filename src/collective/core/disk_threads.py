@@ -7,7 +7,7 @@ import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -55,6 +55,19 @@ class DiskThreads:
             del future, work  # they refer to the caller's buffers
 
 
+class ElasticPool(ThreadPoolExecutor):
+    """Starts one thread at once and more on demand. At the machine's thread limit calls wait for those that run."""
+
+    def __init__(self) -> None:
+        """Raises: RuntimeError."""
+        super().__init__()
+        super()._adjust_thread_count()
+
+    def _adjust_thread_count(self) -> None:
+        with suppress(RuntimeError):  # `submit` has queued the call, and would not return its future
+            super()._adjust_thread_count()
+
+
 def started_pool(count: int, name: str) -> ThreadPoolExecutor:
     """An executor whose threads all run. One that starts them on demand raises at the machine's thread limit and still
     runs the call later, when the caller has reused its buffers and descriptors. Raises: RuntimeError."""
@@ -68,13 +81,16 @@ def started_pool(count: int, name: str) -> ThreadPoolExecutor:
 
 
 def unless_hung(folder: Path, work: Callable[[], T]) -> T:
-    """The result of a short call to the disk of a folder.
+    """The result of a short call to the disk of a folder. At the machine's thread limit it has no timeout.
 
     Raises: what `work` raises; TimeoutError after SPIN_UP_SECONDS, and then at once until that call has returned.
     """
     if folder not in _overdue or _overdue[folder].done():
         with closing(DiskThreads(1)) as thread:
-            call = thread.submit(work)
+            try:
+                call = thread.submit(work)
+            except RuntimeError:
+                return work()
         if wait([call], SPIN_UP_SECONDS).done:
             return call.result()
         _overdue[folder] = call

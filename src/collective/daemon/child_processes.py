@@ -11,6 +11,7 @@ from pathlib import Path
 
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
+from collective.core.disk_errors import THREADS_HINT
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
@@ -55,7 +56,8 @@ class NodeChild:
                 was_killed = await self._run_one() < 0
                 failures = 0 if was_killed else failures + 1
             except OSError as error:  # no memory, no descriptors
-                self._last_error = f"its process cannot be started: {error}", ""
+                hint = THREADS_HINT if isinstance(error, BlockingIOError) else ""
+                self._last_error = f"its process cannot be started: {error}", hint
                 self._observer.error("node.not_started", reason=str(error))
             if self._clock.monotonic() - self._began > STEADY_SECONDS:
                 pause.reset()

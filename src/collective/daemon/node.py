@@ -14,7 +14,7 @@ from pathlib import Path
 from collective.chunks import ChunkStore, OtherDisk, Scrubber, is_served
 from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
-from collective.core.disk_threads import SPIN_UP_SECONDS
+from collective.core.disk_threads import SPIN_UP_SECONDS, ElasticPool
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
@@ -71,6 +71,7 @@ async def run_node(
     home: HomeFolder, settings: NodeSettings, clock: Clock, observer: Observer, stop: asyncio.Event
 ) -> None:
     """Serve until `stop` is set. Raises: Misconfigured (home, disk, port)."""
+    asyncio.get_running_loop().set_default_executor(ElasticPool())
     credentials = Credentials.load(home.identity, settings.name)
     own = credentials.identity
     trust = TrustStore(credentials.root, own.member_domain)

@@ -84,6 +84,7 @@ class LocalNodes:
     def __init__(self, home: HomeFolder) -> None:
         self._home = home
         self._thread = DiskThreads(1)
+        self._thread.submit(lambda: None)  # starts it, so that nodes can register at the thread limit
 
     def registered(self, request: control_pb2.RegisterNodeRequest) -> None:
         """Returns at once: the disk may hang."""

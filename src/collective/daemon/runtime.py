@@ -16,10 +16,10 @@ import threading
 import time
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
+from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError
 from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
@@ -96,7 +96,7 @@ class WriterThread:
     """The one thread on which the catalogue is changed; changes run in the order they were asked for."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "catalog")
+        self._thread = started_pool(1, "catalog")
 
     async def __call__(self, change: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._thread, change)
@@ -247,7 +247,8 @@ def exit_within(seconds: float, observer: Observer, lock: Path | None = None) ->
 
     timer = threading.Timer(seconds, leave)
     timer.daemon = True
-    timer.start()
+    with contextlib.suppress(RuntimeError):  # at the thread limit: an orderly stop matters more than its deadline
+        timer.start()
 
 
 def ready(line: str) -> None:

@@ -53,6 +53,11 @@ class EventLoop(uvloop.Loop):
         else:
             self._lookups.pop(question).set_result(found)
 
+    async def shutdown_default_executor(self, *arguments: Any) -> None:
+        """It needs a further thread. Without one, the interpreter joins the executor's when it exits."""
+        with contextlib.suppress(RuntimeError):
+            await super().shutdown_default_executor(*arguments)
+
     async def create_connection(self, *arguments: Any, sock: socket.socket | None = None, **options: Any) -> Any:
         """Detaches `sock`, whether or not the connection is made."""
         connect: Any = super().create_connection

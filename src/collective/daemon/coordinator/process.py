@@ -11,6 +11,7 @@ from functools import partial
 
 from collective.catalog import Catalog
 from collective.core.clock import Clock
+from collective.core.disk_threads import ElasticPool
 from collective.core.errors import Misconfigured
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
@@ -46,6 +47,7 @@ Job = Coroutine[object, object, None]  # runs for as long as the coordinator
 
 async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Clock, observer: Observer) -> None:
     """Serve until a signal or `federation leave` stops it. Raises: Misconfigured, Conflict (home or port in use)."""
+    asyncio.get_running_loop().set_default_executor(ElasticPool())
     with until_stopped() as stop, home.locked():
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", "to come back: collective coordinator --come-back")

@@ -49,6 +49,8 @@ class NodeHeads(FolderHeadKeeper):
         process runs, or "": its disk is written directly, also while that node is down."""
         self._nodes, self._loop = nodes, asyncio.get_running_loop()
         self._disk_node = disk_node if self._on_disk else ""
+        if self._disk_node:
+            self._disk_thread.submit(lambda: None)  # starts it, so that no change fails at the thread limit
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""

@@ -10,7 +10,6 @@ import asyncio
 import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,6 +25,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import fresh_buffer
 from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
+from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
@@ -95,7 +95,7 @@ class NodeService:
         self._heads_gate = asyncio.Lock()
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
-        self._status_thread = ThreadPoolExecutor(1, "status")  # reads may occupy all others
+        self._status_thread = started_pool(1, "status")  # reads may occupy all others
         self._waiting_since: list[float] = []  # of each call to the disk that is under way
 
     @contextmanager
