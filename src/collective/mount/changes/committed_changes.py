@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from collective.catalog.models import DataStore
 from collective.catalog.tree.overlay import Overlay
+from collective.mount.writeback.dirty_files import IN_FIRST_WRITE
 from collective.wire import feed_pb2
 
 LONGEST_SECONDS = 60.0  # then the database decides: another member may have undone the change, or the right to see it
@@ -32,7 +33,7 @@ class CommittedChanges:
         self._overlay = overlay
         self.has_change = has_change
         self._now = now
-        self._numbers = itertools.count(-1, -1)
+        self._numbers = itertools.count(IN_FIRST_WRITE - 1, -1)  # that one is settled like a record of the journal
         self._shown: dict[int, _Shown] = {}
 
     def show(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:
