@@ -69,6 +69,8 @@ class ReservationService:
         directory = (store_id, change.parent)
         if not self._submit.commits(store) or not self._submit.leases.is_left_alone(directory):
             return False
+        if self._catalog.reader.is_applied(operation.id):  # it overtook this request, and would not end the reservation
+            return False
         obstacle = find_present_obstacle(self._catalog.reader, store, operation)
         if obstacle is not None and obstacle.violation is Violation.PARENT_GONE:
             return self._submit.reservations.is_making(member, directory)
