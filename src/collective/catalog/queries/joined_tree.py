@@ -269,6 +269,13 @@ class JoinedTree:
 
     # ------------------------------------------------------------ what is queued
 
+    def is_name_unsent(self, parent_ino: int, name: bytes) -> bool:
+        """Whether a queued change gives or takes a name, and the owner has not answered all queued changes."""
+        if not self._ask(parent_ino, lambda tree: isinstance(tree, Overlay) and tree.overrides_name(parent_ino, name)):
+            return False
+        query = "SELECT 1 FROM staged WHERE feed_id = ? AND state = 'waiting' LIMIT 1"
+        return self._reader.database.has(query, self.get(parent_ino).store_id)
+
     def _queued_over(self, committed: CommittedTree, ino: int) -> Overlay:
         """The overlay, up to date for this inode and the names in it; under the lock."""
         self._overlay.base = committed

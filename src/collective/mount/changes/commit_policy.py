@@ -80,7 +80,7 @@ class Commits:
             if planned is None:
                 return None
             if unanswered is not None:
-                planned[0].id.CopyFrom(unanswered.id)  # so it is not done twice
+                planned = unanswered, planned[1]  # the owner ignores whatever else comes under a known id
             elif not own and (exclusive or _moves_folder_elsewhere(planned)):
                 try:
                     if exclusive and await self._record_reserved(store, planned, plan):
@@ -117,7 +117,7 @@ class Commits:
         place = new_name(operation)
         if place is None or operation.HasField("rename"):
             return False
-        if self._view.overlay.overrides_name(located(store, place[0]), place[1]):
+        if self._view.is_name_unsent(located(store, place[0]), place[1]):
             return False  # something on its way gives or takes that name
         if not await self._committer.reserve_name(store, operation):
             return False

@@ -103,7 +103,7 @@ class TreeChanges:
         ino = parent.ino - parent.number + number
         self._view.leased.unborn.add(ino)
         try:
-            await self._commits.commit(store, lambda: (key,), plan, exclusive=exclusive)
+            done = await self._commits.commit(store, lambda: (key,), plan, exclusive=exclusive)
         except FileExistsError:
             await self._seen(parent_ino, name)
             raise
@@ -112,7 +112,8 @@ class TreeChanges:
         self._leases.added(key, name)
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
-        return await self._shown(ino)
+        assert done is not None
+        return await self._shown(ino, done.id)
 
     async def link(self, ino: int, parent_ino: int, name: bytes) -> Node:
         parent_ino = await self._places.for_new(parent_ino, name, ino)
@@ -420,12 +421,19 @@ class TreeChanges:
                 return
             await asyncio.sleep(SHOWN_POLL_SECONDS)
 
-    async def _shown(self, ino: int) -> Node:
-        """The node, once the database shows it: at once, but for a change that another home has just committed."""
+    async def _shown(self, ino: int, create_id: feed_pb2.OperationId) -> Node:
+        """The node, once the database shows it: at once, but for a change that another home has just committed.
+
+        Raises: ESTALE if it is gone again, on which the kernel repeats the call.
+        """
+        was_applied = False
         while True:
             try:
                 return self._view.get(ino)
             except NotFound:
+                if was_applied:
+                    raise OSError(errno.ESTALE, "another mount or home has removed it already") from None
+                was_applied = self._view.is_applied(create_id)
                 await asyncio.sleep(SHOWN_POLL_SECONDS)
 
 

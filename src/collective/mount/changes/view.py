@@ -118,6 +118,7 @@ class TreeView:
         self._stores: dict[bytes, DataStore] = {}
         self._writable: dict[bytes | DirectoryKey, bool] = {}  # since the database changed; the owner judges anyway
         self._deletable: dict[DirectoryKey, bool] = {}
+        self.is_applied = library.is_applied
         self.root = library.tree.root
         self.change_counter = library.tree.change_counter
         self.content = self.overlay.content
@@ -193,6 +194,10 @@ class TreeView:
     def is_overlaid(self, ino: int) -> bool:
         """Whether a directory's names may differ from the database's, and so change without `change_counter`."""
         return is_trash(ino) or ino in self.overlay.names or ino in self.overlay.fresh
+
+    def is_name_unsent(self, parent_ino: int, name: bytes) -> bool:
+        """Whether the journal or the home's write queue may hold a change of a name that the owner lacks."""
+        return self.overlay.overrides_name(parent_ino, name) or self._names.is_name_unsent(parent_ino, name)
 
     def parent(self, ino: int) -> int:
         if is_trash(ino):
