@@ -1,0 +1,290 @@
+"""The program of test_file_system_model runs at bob's, and its changes take the real way to alice's DataStore."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import os
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+from random import Random
+from unittest.mock import patch
+
+import pytest
+from home_in_memory import ALICE, Mount, RealClock, make_home
+from simulation.loop import VirtualLoop
+from support.memory import tmp_path as tmp_path
+from support.seeds import seeds
+from test_file_system_model import Program, Tree, tree_of, walk
+from test_flush_model import SETTLE_SECONDS
+from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_threads
+from test_writing import BOB, file, folder, read_all, top
+from virtual_homes import Homes, now
+
+from collective.catalog import Reader, datastores
+from collective.catalog.models import Node
+from collective.catalog.queries import joined_tree
+from collective.core.errors import NotFound, Unreachable
+from collective.core.tasks import run_all
+from collective.mount import writer
+from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange
+from collective.mount.writeback import send_queue
+from collective.transfer.writes import outbox_sender
+from collective.wire import feed_pb2
+
+
+def play(root: Path, story: Callable[[Homes], Awaitable[None]], seed: int = 0) -> None:
+    async def run() -> None:
+        async with Homes(federation, Random(seed)).running() as homes:
+            await story(homes)
+            assert not [event for event in homes.events.seen if event[0].endswith("unexpected")]
+
+    with (
+        closing(make_home(root, b"/media", others=["bob"])) as federation,
+        asyncio.Runner(loop_factory=VirtualLoop) as runner,
+        patch.object(RealClock, "monotonic", runner.get_loop().time),
+        patch.object(writer, "DRAIN_SECONDS", 0),
+    ):
+        rights, owner = [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE], federation.catalogs["alice"]
+        datastores.grant(owner.writer, b"/media", rights, f"*@{BOB}", granted_by=f"client@{ALICE}")
+        federation.sync()
+        runner.run(run())
+
+
+async def library(homes: Homes, reader: Reader) -> Tree:
+    async def read(node: Node) -> bytes:
+        content = reader.tree.content(node).to_content()
+        return homes.contents.get(content.version_id, content.inline)
+
+    return await tree_of(reader.tree, reader.tree.resolve(b"/media").ino, read)
+
+
+def has_unsent(mount: Mount) -> bool:
+    return bool(mount.writing.journal.unsettled_count or len(mount.writing.write_back.dirty))
+
+
+async def drained(homes: Homes, *mounts: Mount) -> None:
+    queued = "SELECT 1 FROM staged WHERE state <> 'refused'"
+    async with asyncio.timeout(SETTLE_SECONDS):
+        while any(map(has_unsent, mounts)) or homes.bob.catalog.database.has(queued) or homes.missing_entries():
+            await asyncio.sleep(1)
+
+
+class Faults:
+    """A random subset of the delays and faults."""
+
+    def __init__(self, homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.homes, self.dice = homes, Random(homes.dice.random())
+        choice = self.dice.choice
+        for kind in homes.lag_seconds:
+            homes.lag_seconds[kind] = choice([0.001, 0.03, 0.1 if kind == "disk" else 0.7])
+        self.rates = {fault: choice([0, 0, 0.05, 0.2]) for fault in [*homes.away_until, "chunks", "alice", "bob"]}
+        self.pause_rate = choice([0.05, 0.2, 0.7])
+        monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", choice([1, 3]))
+        monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", choice([1, 4, 512]))
+        monkeypatch.setattr(outbox_sender, "OPERATIONS_PER_CALL", choice([1, 4, 256]))
+
+    async def step(self) -> None:
+        homes, dice = self.homes, self.dice
+        for fault in [fault for fault, rate in self.rates.items() if dice.random() < rate]:
+            if fault in homes.away_until:
+                homes.away_until[fault] = now() + dice.choice([0, 1, 10, 70])
+                print(f"{now():.3f} no {fault} until {homes.away_until[fault]:.3f}")
+            elif fault == "chunks":
+                print("chunks are lost")
+                homes.lost.update(homes.contents)
+            elif (home := getattr(homes, fault)).is_running:
+                await home.restart()
+        if dice.random() < self.pause_rate:
+            await asyncio.sleep(dice.choice([0, 0.001, 0.03, 0.15, 1.1, 6]))
+
+
+@pytest.mark.parametrize("seed", seeds(2, 16))
+def test_a_friends_mount_behaves_like_a_local_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    async def story(homes: Homes) -> None:
+        (tmp_path / "local").mkdir()
+        faults = Faults(homes, monkeypatch)
+        program = Program(tmp_path / "local", dice := Random(faults.dice.random()))
+        kills, compare_rate = dice.choice([0, 0, 1, 3]), dice.choice([0.1, 1])
+        for life in range(kills + 1):
+            print("mount")
+            await asyncio.sleep(1)  # a process takes that long to start
+            async with homes.bob.mounted(tmp_path / f"journals-{life}") as program.mount:
+                for _ in range(dice.randint(0, 40)):
+                    async with asyncio.timeout(SETTLE_SECONDS):
+                        await program.step()
+                    await faults.step()
+                    if dice.random() < compare_rate:
+                        await compare(homes, program)
+                if life < kills:
+                    shutil.copytree(tmp_path / f"journals-{life}", tmp_path / f"journals-{life + 1}")
+                    program.closed.clear()
+                    while program.handles:
+                        os.close(program.handles.pop()[0])
+                else:
+                    await finish(homes, program)
+
+    play(tmp_path, story, seed)
+
+
+async def compare(homes: Homes, program: Program) -> None:
+    await program.compare()
+    with homes.bob.reader() as fresh:
+        shown = await library(homes, fresh)
+    assert shown == await library(homes, homes.bob.catalog.reader)
+    if not has_unsent(program.mount) and not len(program.mount.writing.view.overlay):
+        assert shown == program.tree()
+
+
+async def finish(homes: Homes, program: Program) -> None:
+    while program.handles:
+        await program.close()
+    program.release(1)
+    await drained(homes, program.mount)
+    assert not homes.events.named("submit.conflict") + homes.events.named("submit.refused")
+    assert await library(homes, homes.alice.catalog.reader) == program.tree()
+    await compare(homes, program)
+
+
+async def append(mount: Mount, entry: tuple[int, bytes], data: bytes, flags: int = 0) -> Node:
+    opened, node = await mount.files.create(*entry, file(), os.O_RDWR | os.O_APPEND | flags)
+    try:
+        await mount.files.write(opened.handle, node.size_bytes, data)
+        mount.files.flush(opened.handle)
+    finally:
+        mount.files.release(opened.handle)
+    return node
+
+
+async def add_and_move(mount: Mount, faults: Faults) -> list[bytes]:
+    """Random calls, of which none destroys data. Returns what was written."""
+    dice, files, written = faults.dice, mount.files, []
+    calls = ["append", *dice.choices(["append", "move", "link", "mkdir", "rmdir", "chmod"], k=4)]
+    for call in dice.choices(calls, k=dice.randint(1, 25)):
+        folders = [top(mount), *(node.ino for _, node in walk(mount.writing.view, top(mount)) if node.is_directory)]
+        one, other = ((dice.choice(folders), dice.choice([b"a", b"b", b"c"])) for _ in range(2))
+        try:
+            match call:
+                case "append":
+                    data = dice.randbytes(dice.choice([10, 5000]))
+                    await append(mount, one, data, dice.choice([0, os.O_EXCL]))
+                    written.append(data)
+                case "move":
+                    await files.rename(one, other, RENAME_NO_REPLACE)
+                case "link":
+                    await files.link(files.lookup(*one).ino, *other)
+                case "mkdir":
+                    await files.make(*one, folder())
+                case "rmdir":
+                    await files.rmdir(*one)
+                case "chmod":
+                    await files.set_attributes(files.lookup(*one).ino, AttributeChange(mode=0o700 | dice.randrange(8)))
+            print(f"{now():.3f}", call, one, other)
+        except (OSError, NotFound):
+            pass  # the names are random, and the other writer changes them too
+        await faults.step()
+    return written
+
+
+@pytest.mark.parametrize("seed", seeds(1, 10))
+def test_owner_and_friend_converge_and_lose_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    async def story(homes: Homes) -> None:
+        faults = Faults(homes, monkeypatch)
+        async with homes.alice.mounted(tmp_path / "hers") as hers, homes.bob.mounted(tmp_path / "his") as his:
+            async with asyncio.timeout(SETTLE_SECONDS):
+                written = await run_all(add_and_move(mount, faults) for mount in (hers, his))
+            await drained(homes, hers, his)
+            await asyncio.sleep(10)  # until the names expire that a kernel would have cached
+            tree = await library(homes, homes.alice.catalog.reader)
+            for mount in hers, his:
+                assert tree == await tree_of(
+                    mount.writing.view, top(mount), lambda node, mount=mount: read_all(mount, node.ino)
+                )
+        kept = b"".join(content for _, _, content in tree.values())
+        assert all(data in kept for data in chain(*written))
+
+    play(tmp_path, story, seed)
+
+
+# ---------------------------------------------------------------- single cases
+
+
+@pytest.mark.parametrize("first_flags", [0, os.O_EXCL])
+def test_a_name_is_made_again_while_its_removal_is_in_the_write_queue(tmp_path: Path, first_flags: int) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            await append(mount, lock := (top(mount), b"lock"), b"first", first_flags)
+            homes.away_until["owner"] = math.inf
+            await mount.files.unlink(*lock)
+            await mount.settled()
+            await asyncio.sleep(1)  # the sender fails, and pauses
+            homes.away_until["owner"] = 0
+            await append(mount, lock, b"second", os.O_EXCL)
+            await drained(homes, mount)
+        assert not homes.events.named("submit.conflict")
+        assert await library(homes, homes.alice.catalog.reader) == {"lock": (file().mode, 1, b"second")}
+
+    play(tmp_path, story)
+
+
+def test_a_new_folder_stays_visible_when_an_unsent_file_is_removed(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = math.inf
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            draft, _ = await mount.files.create(top(mount), b"draft", file(), os.O_RDWR)
+            await mount.files.write(draft.handle, 0, b"text")
+            async with homes.bob.writer_thread:
+                made = await mount.files.make(top(mount), b"folder", folder())
+                await mount.files.unlink(top(mount), b"draft")
+                mount.files.release(draft.handle)
+                assert mount.files.lookup(top(mount), b"folder").ino == made.ino
+
+    play(tmp_path, story)
+
+
+def test_an_exclusive_create_whose_answer_is_lost_keeps_its_time(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            homes.away_until["answers"] = homes.away_until["feed"] = now() + 1
+            made = await mount.files.make(top(mount), b"folder", folder())
+            await drained(homes, mount)
+            assert mount.files.getattr(made.ino).mtime_ns == made.mtime_ns
+
+    play(tmp_path, story)
+
+
+def test_a_request_that_arrives_after_its_operation_reserves_nothing(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            with patch.object(homes.alice.reservations, "reserve", side_effect=Unreachable("timeout")) as late:
+                await mount.files.make(top(mount), b"lock", folder())
+            await mount.files.rmdir(top(mount), b"lock")
+            await drained(homes, mount)
+            homes.alice.reservations.reserve(*late.call_args.args)
+            await mount.files.make(top(mount), b"lock", folder())
+
+    play(tmp_path, story)
+
+
+def test_a_create_ends_if_the_owner_removes_the_file_before_her_answer_arrives(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async def answer_late(*request: object) -> object:
+            reply = await receive(*request)
+            await hers.files.unlink(top(hers), b"job")
+            await drained(homes, hers)
+            return reply
+
+        receive, homes.alice.commits.receive = homes.alice.commits.receive, answer_late
+        homes.away_until["reservations"] = math.inf
+        async with homes.alice.mounted(tmp_path / "hers") as hers, homes.bob.mounted(tmp_path / "his") as his:
+            with pytest.raises(OSError, match="removed") as raised:
+                await asyncio.wait_for(his.files.make(top(his), b"job", file()), 10)
+        assert raised.value.errno == errno.ESTALE
+
+    play(tmp_path, story)
