@@ -288,3 +288,14 @@ def test_a_create_ends_if_the_owner_removes_the_file_before_her_answer_arrives(t
         assert raised.value.errno == errno.ESTALE
 
     play(tmp_path, story)
+
+
+def test_an_exclusive_create_whose_answer_is_lost_keeps_its_content(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            homes.away_until["answers"] = homes.away_until["feed"] = now() + 1
+            await append(mount, (top(mount), b"note"), b"text", os.O_EXCL)
+            await drained(homes, mount)
+        assert await library(homes, homes.alice.catalog.reader) == {"note": (file().mode, 1, b"text")}
+
+    play(tmp_path, story)

@@ -90,6 +90,8 @@ class Commits:
                     unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
             if await self._record(store, *planned):
+                if unanswered is not None:
+                    self._write_back.send_unchanged(store.feed_id, unanswered)
                 return planned[0]
 
     async def _record(

@@ -189,6 +189,11 @@ class WriteBack:
             self._also_changes_content(store_id, operation)
         return seq
 
+    def send_unchanged(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+        """The owner may know the id of this queued change, and would then ignore a content that is added to it."""
+        if (create := self._queue(store_id).creates.get(operation.create.inode)) is not None:
+            create.takes_content = False
+
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
         attributes = operation.set_attributes
