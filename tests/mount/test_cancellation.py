@@ -63,9 +63,10 @@ async def test_a_save_is_undone_from_a_hard_link(world: World, mount: Mount) -> 
     assert world.listing() == {b"text": b"old"}
 
 
-async def test_the_id_of_a_reserved_link_reaches_the_owner(world: World, mount: Mount) -> None:
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_the_id_of_a_reserved_link_reaches_the_owner(world: World, mount: Mount, is_known: bool) -> None:
     new = await mount.put(b"tmp", LARGE)
-    reserved = link(mount, new, b"text", promised=True)
+    reserved = link(mount, new, b"text", promised=is_known)
     mount.unlink(new, b"tmp")
     mount.unlink(new, b"text")
     await discard(mount, new)

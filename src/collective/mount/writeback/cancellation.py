@@ -85,7 +85,7 @@ def _unlink(old: feed_pb2.TreeOperation, number: int) -> feed_pb2.TreeOperation:
 
 
 def without_effect(link: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
-    """In place of a cancelled link whose name is reserved until an operation with its id arrives."""
+    """In place of a cancelled link, whose name may be reserved until an operation with its id arrives."""
     new = _without_change(link)
     new.set_attributes.inode = link.link.parent
     return new

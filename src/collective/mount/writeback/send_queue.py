@@ -202,8 +202,8 @@ class StoreQueue:
         for position, (operation, giver) in reversed(rewrites.items()):
             item = items[position]
             self._unindex(item)
-            is_promised = item.change is not None and item.change.promised
-            sent = without_effect(item.operation) if is_promised else operation
+            # any link may have a reservation: the journal does not record it, and the owner's answer can be lost
+            sent = without_effect(item.operation) if item.operation.HasField("link") else operation
             item.change = None if sent is None else submit_pb2.StagedOperation(operation=sent)
             self._index(item)
             if giver is not None:
