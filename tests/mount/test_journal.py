@@ -35,7 +35,7 @@ from collective.mount.journal.records import (
     WriteRecord,
 )
 from collective.mount.journal.segments import Segment
-from collective.mount.journal.space import JournalSettings
+from collective.mount.journal.space import BALLAST, JournalSettings
 from collective.wire import feed_pb2, submit_pb2
 
 STORE = b"s" * 32
@@ -358,8 +358,8 @@ async def test_segments_go_when_all_in_them_is_settled(place: Place) -> None:
 
 @pytest.mark.parametrize("boot", [BOOT, OTHER_BOOT])
 async def test_data_that_went_with_its_segment_was_settled(place: Place, boot: bytes) -> None:
-    """Killed after a segment went and before it was said why, on a full disk: the record in the next segment is no
-    change any more."""
+    """On a full disk an earlier release deletes a segment before it writes the settlement. If it is killed then, the
+    record in the next segment is no change any more."""
     settings = JournalSettings(segment_bytes=MIB, reserve_bytes=0, reserve_share=0.0)
     journal = await place.open(settings=settings)
     filled = journal.append_operation(STORE, operation(b"first"))
@@ -367,7 +367,7 @@ async def test_data_that_went_with_its_segment_was_settled(place: Place, boot: b
     kept = journal.append_operation(STORE, operation(b"kept"))
     before = {path.name for path in place.path.rglob("*.segment")}
     journal.settle([filled, *written[:2]])
-    journal._sync.give_up_oldest()
+    journal._sync.settled.pop(0).remove()
     copy = place.copy("killed")
     assert {path.name for path in copy.rglob("*.segment")} < before, "a segment went"
     again = await place.open(boot, settings=settings, path=copy)
@@ -376,10 +376,9 @@ async def test_data_that_went_with_its_segment_was_settled(place: Place, boot: b
     assert again.read(written[2], 0, MIB) == bytes([2]) * MIB
 
 
-async def test_on_a_full_disk_settled_segments_make_room_for_saying_so(
+async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing can be written until the first of them is gone."""
     journal = await place.open(settings=JournalSettings(segment_bytes=MIB, reserve_bytes=0, reserve_share=0.0))
     seqs = [await journal.append_write(INO, 0, b"x" * (200 * KIB), 1) for _ in range(12)]
     kept = journal.append_operation(STORE, operation(b"kept"))
@@ -388,12 +387,15 @@ async def test_on_a_full_disk_settled_segments_make_room_for_saying_so(
     write = Segment.write_at
 
     def full(segment: Segment, position: int, parts: object) -> int:
-        if journal_numbers(place.path) == before:
+        if (journal.folder / BALLAST).exists():
             raise Full("the disk is full")
         return write(segment, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", full)
+    assert (journal.folder / BALLAST).stat().st_size
     await journal.sync()
+    monkeypatch.undo()
+    assert (journal.folder / BALLAST).stat().st_size
     assert journal_numbers(place.path) == before[-1:]
     again = await place.open(path=place.copy("killed"))
     assert [record.seq for record in again.recovered] == [kept]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from replay_world import (
@@ -702,3 +703,18 @@ async def test_a_second_flush_of_the_same_writes_is_recovered(
     await replayed(world, left[0])
     assert_all_applied(world)
     assert world.listing() == {b"file": data}
+
+
+async def test_a_full_disk_keeps_the_base_of_a_synced_write(world: World) -> None:
+    """The segment with the old base is settled, and the new base cannot be written."""
+    async with mounted(world) as mount:
+        number = await mount.put(b"file", b"first")
+        end_segment(mount.journal)
+        await mount.write(number, 0, b"second")
+        with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
+            await submitted(mount.replay)
+            with pytest.raises(Full):
+                await mount.journal.sync()
+            journals = world.killed()
+    await replayed(world, journals)
+    assert world.listing() == {b"file": b"second"}

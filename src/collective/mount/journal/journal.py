@@ -220,10 +220,11 @@ class Journal:
         except Full:
             if not self.gains_by_sync:
                 raise
-            self.space.shrunk(self._sync.give_up_oldest().end)
+            self.space.release_ballast()
             self.write_held()
         for segment in await self._sync.run(self._segments):
             self.space.shrunk(segment.end)
+            self.space.allocate_ballast()
 
     @property
     def failure(self) -> CollectiveError | None:
@@ -335,6 +336,8 @@ class Journal:
                     segment.close()
                 else:
                     segment.remove()
+            if not self._live:
+                self.space.release_ballast()
             self._segments.clear()
             self._sync.settled.clear()
 
@@ -420,6 +423,8 @@ class Journal:
         self._segments[number] = segment
         self._sync.new_files = True
         self.space.grown(segment.end)
+        if len(self._segments) > 1:
+            self.space.allocate_ballast()
         return segment
 
     async def _in_thread(self, segments: set[Segment], function: Callable[[], T]) -> T:

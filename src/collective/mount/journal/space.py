@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,6 +13,8 @@ CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two looks at the fre
 
 LEAST_SEGMENT_BYTES = MIB
 SEGMENTS = 8  # that a full journal has at least
+BALLAST = "ballast"  # a file beside the segments
+BALLAST_DIVISOR = 16  # of a segment's size: 4 MiB hold the settlement of 500,000 records
 
 
 @dataclass(frozen=True)
@@ -54,6 +57,18 @@ class JournalRoom:
         self._until_look = 0
         self.node_reserve_bytes = 0
         """What nodes on the same disk leave free: they could not store what the journal took of that."""
+
+    def allocate_ballast(self) -> None:
+        """Reserve space, if the disk has it, for the records that must be durable before a segment is deleted."""
+        try:
+            with suppress(FileExistsError), open(self._folder / BALLAST, "xb") as ballast:
+                os.posix_fallocate(ballast.fileno(), 0, self.segment_bytes // BALLAST_DIVISOR)
+        except OSError:
+            self.release_ballast()
+
+    def release_ballast(self) -> None:
+        with suppress(OSError):
+            (self._folder / BALLAST).unlink()
 
     def grown(self, size_bytes: int) -> None:
         self.total_bytes += size_bytes

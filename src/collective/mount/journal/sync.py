@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 
-from collective.core.errors import CollectiveError, Full
+from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.mount.journal.recovery import check_whole
 from collective.mount.journal.segments import SYNC_FAILED, Segment, disk_failure
@@ -99,15 +99,6 @@ class SegmentSync:
             _sync_segments([*waiting.values()], self._folder)
             self.failure = None
         self.check()
-
-    def give_up_oldest(self) -> Segment:
-        """Delete the first settled segment's file at once: the disk is full, and its room is what saying so needs.
-        Raises: Full, when a sync under way needs it."""
-        if not self.settled or self.settled[0].pins:
-            raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
-        segment = self.settled.pop(0)
-        segment.remove()
-        return segment
 
     async def _sync(self, waiting: Sequence[tuple[Segment, int]]) -> None:
         folder = self._folder if self.new_files else None
