@@ -35,6 +35,7 @@ from collective.core.errors import Full
 from collective.core.sizes import KIB, MIB
 from collective.mount.journal.records import FillRecord, OperationRecord
 from collective.mount.writeback import pipeline
+from collective.mount.writeback.file_flushes import FileFlusher
 from collective.wire import feed_pb2, submit_pb2
 
 STEPS = 30  # of a random program
@@ -718,3 +719,14 @@ async def test_a_full_disk_keeps_the_base_of_a_synced_write(world: World) -> Non
             journals = world.killed()
     await replayed(world, journals)
     assert world.listing() == {b"file": b"second"}
+
+
+async def test_a_time_is_recovered_from_its_operation_alone(world: World) -> None:
+    async with mounted(world) as mount:
+        await mount.write(number := mount.create(b"file"), 0, b"text")
+        with patch.object(FileFlusher, "renew_base"):
+            mount.set_mtime(number, 6)
+            mount.set_mtime(number, 7)
+        journals = world.killed()
+    async with mounted(world, journals=journals) as again:
+        assert again.file(number).mtime_ns == 7

@@ -509,11 +509,12 @@ class FileFlusher:
             file.base_seq = self._journal.hold_base(file.to_record())
 
     def renew_base(self, file: DirtyFile) -> None:
-        """The file's times are no longer those of its base record: write another one."""
+        """The file's times are no longer those of its base record. Another one is written before the operation that
+        set them is sent; until then recovery takes them from that operation."""
         if file.base_seq and not file.unowned:
             try:
-                before, file.base_seq = file.base_seq, self._journal.append_base(file.to_record())
-            except CollectiveError as error:  # after a crash now the file would have the time of its last write
+                before, file.base_seq = file.base_seq, self._journal.hold_base(file.to_record())
+            except CollectiveError as error:  # a crash after the operation is settled brings back the old time
                 self._observer.warning("replay.base_waits", reason=error.message)
             else:
                 self._journal.settle([before])

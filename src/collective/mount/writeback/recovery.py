@@ -46,6 +46,9 @@ def take_up(
     newest = {flush.ino: flush for flush in sorted(flushes, key=attrgetter("seq"))}
     files = _restore_files(journal, newest, changes)
     steps: list[tuple[int, int, Callable[[], object]]] = []
+    for restored in files.values():
+        dirty.add(restored)
+    _restore_times(operations, dirty, contents)
     for record in operations:
         if record.seq not in merged:
             add = queue_of(record.store_id).add_operation
@@ -60,7 +63,6 @@ def take_up(
             contents.expect_answer(resumed)
         steps.append((flush.place, 1, partial(queue.add, item, keys_of(flush.change.operation, of_directory=False))))
     for file in files.values():
-        dirty.add(file)
         # a file is closed now; where it was closed before a rename, the content came before the rename
         last = max(file.records[-1] if file.records else file.upto, places.get(file.ino, 0))
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
@@ -70,6 +72,20 @@ def take_up(
     for store_id, number in _saves_without_content(library, operations, unsent):
         contents.cancel_names(queue_of(store_id), number, ticket=0)
     return operations
+
+
+def _restore_times(operations: Sequence[OperationRecord], dirty: DirtyTable, contents: FileFlusher) -> None:
+    """Give each file the last mtime that was set after all its records."""
+    changed: dict[int, DirtyFile] = {}
+    for record in operations:
+        attributes = record.operation.set_attributes
+        file = dirty.find(record.store_id, attributes.inode) if attributes.HasField("mtime_nanoseconds") else None
+        if file is not None and record.seq > max([file.base_seq, *file.records[-1:]]):
+            file.mtime_ns = attributes.mtime_nanoseconds
+            file.time_ns = max(file.time_ns, record.operation.time_nanoseconds)
+            changed[file.ino] = file
+    for file in changed.values():
+        contents.renew_base(file)
 
 
 def _saves_without_content(
