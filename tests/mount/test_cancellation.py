@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from replay_world import ROOT, Mount, World, mounted, replayed, submitted, until
 
-from collective.core.errors import Unreachable
+from collective.core.errors import Full, Unreachable
 from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
 
@@ -198,3 +198,26 @@ async def test_the_next_save_expects_a_write_that_overtook_it(
         world.write(old, b"another's")
     await replayed(world, world.killed())
     assert world.read(b"text") == (b"another's" if is_changed_elsewhere else LARGE)
+
+
+async def test_a_recovered_save_that_is_replaced_does_not_wait_for_room(world: World) -> None:
+    async with mounted(world) as mount:
+        mount.rename(first := await mount.put(b"tmp", LARGE), b"tmp", b"text")
+        mount.rename(await mount.put(b"tmp", b"second"), b"tmp", b"text", first)
+        mount.committer.upload_failure = Full("the node is full")
+    async with mounted(world, mount.committer) as again:
+        await until(again.replay.failing)
+        again.replay.drop_removed()
+        await submitted(again.replay)
+    assert world.listing() == {b"text": b"second"}
+
+
+async def test_a_recovered_write_stays_if_others_removed_the_same_link(world: World) -> None:
+    async with mounted(world) as mount:
+        link(mount, old := await mount.put(b"text", b"old"), b"backup")
+        await mount.replay.wait()
+        await mount.write(old, 0, b"edited")
+        remove_backup(mount, old)
+    world.change(feed_pb2.TreeOperation(unlink=feed_pb2.Unlink(inode=old, parent=ROOT, name=b"backup")))
+    await replayed(world, world.killed())
+    assert world.listing() == {b"text": b"edited"}

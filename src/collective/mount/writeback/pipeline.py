@@ -22,6 +22,7 @@ from functools import partial
 from types import TracebackType
 
 from collective.catalog import Reader
+from collective.catalog.commit.preconditions import named_places
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Unreachable
@@ -141,33 +142,49 @@ class WriteBack:
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
         operations = take_up(self.journal, self._library, self.dirty, self._contents, self._queue)
         creates = {(one.store_id, one.operation.create.inode): one.operation for one in operations}
-        for record in operations:
-            # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
-            # would not have the content that the removal expects.
-            for expected in record.operation.expectations:
-                key = record.store_id, expected.content.inode
-                file = self.dirty.find(*key)
-                if file is None or not file.records or file.records[-1] > record.seq:
-                    continue
-                if not self._has_name(file, creates.get(key)):
-                    self.discard(file)
+        removals = {(one.store_id, _loses_name(one.operation)): one.seq for one in operations}
+        expecting = {
+            (one.store_id, expected.content.inode): one.seq
+            for one in operations
+            for expected in one.operation.expectations
+        }
+        for file in self.dirty:
+            key = file.store_id, file.ino & NUMBER_MASK
+            if not file.records or file.records[-1] > removals.get(key, 0):
+                continue
+            has_name = self._has_name(file, creates.get(key))
+            if not has_name and file.records[-1] < expecting.get(key, 0):
+                # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
+                # would not have the content that the removal expects.
+                self.discard(file)
+            elif has_name is False:  # no program can remove it again if its upload finds no room
+                self._removed[file] = (math.inf, self.discard)
         return operations
 
-    def _has_name(self, file: DirtyFile, create: feed_pb2.TreeOperation | None) -> bool:
-        """Whether the file has a name once everything queued is committed. True if the library cannot say."""
-        number = file.ino & NUMBER_MASK
-        with self._library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
-            count = int(create is not None and not self._library.has_change(create.id))
+    def _has_name(self, file: DirtyFile, create: feed_pb2.TreeOperation | None) -> bool | None:
+        """Whether the file has a name once everything queued is committed. True if the library cannot say, None if
+        the file is gone from it. A link count would be wrong where others removed the same name."""
+        number, library = file.ino & NUMBER_MASK, self._library
+        with library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
             try:
-                count += self._library.tree.get(file.ino).link_count
-            except CollectiveError as error:
-                if not isinstance(error, NotFound):
-                    return True
+                names = {(parent & NUMBER_MASK, name) for parent, name in library.tree.places_of(file.ino)}
+                unlisted = library.tree.get(file.ino).link_count - len(names)  # links in the home's write queue
+            except NotFound:
+                if create is None or library.has_change(create.id):
+                    return None
+                names, unlisted = set(named_places(create)), 0
+            except CollectiveError:
+                return True
             for one in self._queue(file.store_id).operations_on(number):
-                if not self._library.has_change(one.id):
-                    replaced = 0 if one.rename.flags else one.rename.replaced_inode
-                    count += (number == one.link.inode) - (number in (one.unlink.inode, replaced))
-        return count > 0
+                if (places := named_places(one)) and not library.has_change(one.id):
+                    if number == one.rename.replaced_inode:
+                        places.reverse()
+                    if not one.HasField("link"):
+                        unlisted -= places[0] not in names
+                        names.discard(places[0])
+                    if number != _loses_name(one):
+                        names.add(places[-1])
+        return bool(names) or unlisted > 0
 
     # ------------------------------------------------------------ changes
 
@@ -668,3 +685,8 @@ class WriteBack:
     def _settled(self, settled: Settled) -> None:
         self.journal.settle(settled.seqs)
         self._on_settled(settled)
+
+
+def _loses_name(operation: feed_pb2.TreeOperation) -> int:
+    """The inode that an operation unlinks or replaces, or 0."""
+    return 0 if operation.rename.flags else operation.unlink.inode or operation.rename.replaced_inode

@@ -174,8 +174,8 @@ class StoreQueue:
         self._notify_sender()
 
     def operations_on(self, number: int) -> Iterator[feed_pb2.TreeOperation]:
-        """The queued changes of an inode's names and attributes, without its create."""
-        return (item.operation for item in self._by_inode.get(number, ()))
+        """The queued changes of an inode's names and attributes, in order, without its create."""
+        return (item.operation for item in sorted(self._by_inode.get(number, ()), key=attrgetter("ticket")))
 
     def concerning(self, keys: Keys, number: int) -> list[int]:
         """As the schedule's, and with the removals of an inode that `cancel_names` moved: they keep their keys."""
