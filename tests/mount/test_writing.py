@@ -1859,6 +1859,25 @@ async def test_compare_and_set_changes_show_beside_a_cancelled_save(
         assert (await mount.files.link(old.ino, top(mount), b"another")).link_count == 2
 
 
+async def test_a_link_is_counted_if_a_save_is_cancelled_while_it_waits(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    mount, _ = await mount_of_bob(home)
+    old = await create(mount, top(mount), b"text", b"old")
+    await mount.files.link(old.ino, top(mount), b"backup")
+    await mount.settled()
+    async with held_uploads(mount):
+        for name in (b"first", b"second"):
+            await create(mount, top(mount), name, LOG)
+            await mount.files.rename((top(mount), name), (top(mount), b"text"), 0)
+        linking = asyncio.create_task(mount.files.link(old.ino, top(mount), b"another"))
+        await until(lambda: mount.writing.write_back._queues[old.store_id]._waiters)
+        mount.writing.write_back.drop_removed()
+        await submitted(mount.writing.write_back)
+    assert (await linking).link_count == 2
+
+
 async def test_a_folder_that_is_sent_after_a_recall_shows_what_others_put_there(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

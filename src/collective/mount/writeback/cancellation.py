@@ -102,3 +102,8 @@ def _without_change(old: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
 def expectations_of(number: int, operations: Iterable[feed_pb2.TreeOperation]) -> list[feed_pb2.Expectation]:
     """The content that a file is expected to have at its removal, if one of the operations states it."""
     return [one for operation in operations for one in operation.expectations if one.content.inode == number][:1]
+
+
+def unlinked_by(operation: feed_pb2.TreeOperation) -> int:
+    """The inode that an operation unlinks or replaces, or 0."""
+    return 0 if operation.rename.flags else operation.unlink.inode or operation.rename.replaced_inode

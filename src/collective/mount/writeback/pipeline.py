@@ -32,6 +32,7 @@ from collective.mount.coordinator_interface import Author, Committer
 from collective.mount.journal.journal import THREAD_BYTES, Journal
 from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
+from collective.mount.writeback.cancellation import unlinked_by
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
@@ -142,7 +143,7 @@ class WriteBack:
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
         operations = take_up(self.journal, self._library, self.dirty, self._contents, self._queue)
         creates = {(one.store_id, one.operation.create.inode): one.operation for one in operations}
-        removals = {(one.store_id, _loses_name(one.operation)): one.seq for one in operations}
+        removals = {(one.store_id, unlinked_by(one.operation)): one.seq for one in operations}
         expecting = {
             (one.store_id, expected.content.inode): one.seq
             for one in operations
@@ -182,7 +183,7 @@ class WriteBack:
                     if not one.HasField("link"):
                         unlisted -= places[0] not in names
                         names.discard(places[0])
-                    if number != _loses_name(one):
+                    if number != unlinked_by(one):
                         names.add(places[-1])
         return bool(names) or unlisted > 0
 
@@ -496,8 +497,10 @@ class WriteBack:
         Raises: Unreachable when what is queued could not be sent the last time, or waits for a stalled upload.
         """
         if (queue := self._queues.get(store_id)) is not None:
-            concerned = queue.concerning(keys_of(operation, of_directory=of_directory), operation.link.inode)
+            concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
             await self._finished_unless_stalled(queue, concerned, is_patient=False)
+            while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
+                await self._finished_unless_stalled(queue, removals, is_patient=False)
 
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
@@ -685,8 +688,3 @@ class WriteBack:
     def _settled(self, settled: Settled) -> None:
         self.journal.settle(settled.seqs)
         self._on_settled(settled)
-
-
-def _loses_name(operation: feed_pb2.TreeOperation) -> int:
-    """The inode that an operation unlinks or replaces, or 0."""
-    return 0 if operation.rename.flags else operation.unlink.inode or operation.rename.replaced_inode

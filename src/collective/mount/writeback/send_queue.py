@@ -37,7 +37,7 @@ from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
-from collective.mount.writeback.cancellation import cancel_names, expectations_of, without_effect
+from collective.mount.writeback.cancellation import cancel_names, expectations_of, unlinked_by, without_effect
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
 
@@ -177,9 +177,9 @@ class StoreQueue:
         """The queued changes of an inode's names and attributes, in order, without its create."""
         return (item.operation for item in sorted(self._by_inode.get(number, ()), key=attrgetter("ticket")))
 
-    def concerning(self, keys: Keys, number: int) -> list[int]:
-        """As the schedule's, and with the removals of an inode that `cancel_names` moved: they keep their keys."""
-        return [*self.schedule.concerning(keys), *(item.ticket for item in self._by_inode.get(number, ()))]
+    def removals_of(self, number: int) -> list[int]:
+        """Their tickets. The schedule does not know those that `cancel_names` moved: they keep their keys."""
+        return [item.ticket for item in self._by_inode.get(number, ()) if unlinked_by(item.operation) == number]
 
     def outdated_by(self, content: QueuedChange) -> list[QueuedChange]:
         """The removals that expect what a content replaces. Cancellation can move one behind a write to a hard link."""
