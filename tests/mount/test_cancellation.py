@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import errno
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
 from replay_world import ROOT, Mount, World, mounted, replayed, submitted, until
 
 from collective.core.errors import Full, Unreachable
+from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
 
@@ -182,9 +184,10 @@ async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(
     assert world.listing() == {b"backup": b"edited", b"text": b"second"}
 
 
+@pytest.mark.parametrize("is_answered", [False, True])
 @pytest.mark.parametrize("is_changed_elsewhere", [False, True])
 async def test_the_next_save_expects_a_write_that_overtook_it(
-    world: World, mount: Mount, is_changed_elsewhere: bool
+    world: World, mount: Mount, is_changed_elsewhere: bool, is_answered: bool
 ) -> None:
     old = await mount.put(b"text", b"old")
     link(mount, old, b"backup")
@@ -193,7 +196,11 @@ async def test_the_next_save_expects_a_write_that_overtook_it(
     mount.rename(await mount.put(b"tmp", LARGE), b"tmp", b"text", first)
     mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
     await mount.write(old, 0, b"edited")
-    await mount.replay.flush(world.store_id, world.ino(old))
+    await submitted(mount.replay)
+    with nullcontext() if is_answered else patch.object(FileFlusher, "answered", return_value=Settled([])):
+        mount.replay.end_rest(world.ino(old))
+        await until(lambda: world.read(b"backup") == b"edited")
+        await submitted(mount.replay)
     if is_changed_elsewhere:
         world.write(old, b"another's")
     await replayed(world, world.killed())

@@ -328,7 +328,7 @@ class FileFlusher:
         vacated: list[tuple[int, int, bytes]] = []
         for item in batch:
             if not item.operation_seq and item.refusal is None and not item.is_surprise:
-                self._update_preconditions(queue, item)
+                self.update_preconditions(queue, item)
             flush = self._journalled.pop(item, None)
             if flush is None:
                 if item.refusal is None:
@@ -345,7 +345,7 @@ class FileFlusher:
                 self._not_taken(flush, item.refusal)
         return Settled(seqs, arrived, any(item.is_surprise for item in batch), vacated)
 
-    def _update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
+    def update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
         """This mount's own content is no conflict for a queued removal."""
         for item in queue.outdated_by(committed):
             change = committed.operation.set_content
