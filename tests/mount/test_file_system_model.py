@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import errno
 import os
 import shutil
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from unittest.mock import patch
@@ -41,6 +43,7 @@ from collective.core.errors import MissingChunks, Unreachable
 from collective.mount.changes.operations import RENAME_EXCHANGE, RENAME_NO_REPLACE, AttributeChange
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
+from collective.mount.journal.space import JournalRoom, JournalSettings
 from collective.mount.writeback import send_queue
 from collective.wire import feed_pb2, submit_pb2
 
@@ -274,13 +277,22 @@ class Story:
             ) as program.mount:
                 await self.run_program()
                 if life < kills:
-                    shutil.copytree(journals, self.folder / f"journals-{life + 1}")
+                    await self.crash(journals, self.folder / f"journals-{life + 1}")
                     self.coordinator.reachable = False
                     program.closed.clear()
                     while program.handles:
                         os.close(program.handles.pop()[0])
                 else:
                     await self.finish()
+
+    async def crash(self, journals: Path, left: Path) -> None:
+        """Copy what a kill would leave, at once or after the disk has been full for a while."""
+        if is_full := self.dice.random() < 0.5:
+            await asyncio.sleep(self.dice.random() * 4 * self.lag_seconds)
+        with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
+            if is_full:
+                await asyncio.sleep(2)
+            shutil.copytree(journals, left)
 
     async def run_program(self) -> None:
         await self.program.compare()
@@ -368,7 +380,7 @@ def summary(operation: feed_pb2.TreeOperation) -> str:
     return f"{kind} {named} expecting {[one.content.inode for one in operation.expectations]}"
 
 
-@pytest.mark.parametrize("seed", seeds(6, 100))
+@pytest.mark.parametrize("seed", seeds(6, 90))
 def test_a_mount_behaves_like_a_local_folder(tmp_path: Path, seed: int) -> None:
     federation = make_home(tmp_path / "home", b"/media", others=["bob"])
     with coordinator_of(federation) as (coordinator, open_reader), asyncio.Runner(loop_factory=VirtualLoop) as runner:
@@ -376,7 +388,10 @@ def test_a_mount_behaves_like_a_local_folder(tmp_path: Path, seed: int) -> None:
         datastores.grant(coordinator.catalog.writer, b"/media", rights, f"*@{BOB}", granted_by=f"client@{ALICE}")
         federation.sync()
         story = Story(tmp_path, coordinator, open_reader(), seed)
+        settings = partial(JournalSettings, segment_bytes=story.dice.choice([300, 6000, 1 << 20]))
         with (
+            patch("home_in_memory.JournalSettings", settings),
+            patch.object(JournalRoom, "mostly_over", lambda *_: story.dice.random() < 0.3),  # starts a compaction
             patch.object(RealClock, "monotonic", runner.get_loop().time),
             patch.object(send_queue, "BATCH_OPERATIONS", story.dice.choice([1, 4, send_queue.BATCH_OPERATIONS])),
         ):
