@@ -958,3 +958,16 @@ async def test_segments_are_deleted_in_order_while_a_cancelled_sync_holds_the_ol
     await journal.sync()
     oldest.pins -= 1
     assert (await place.open(path=place.copy("killed"))).recovered == ()
+
+
+async def test_making_room_waits_for_a_pinned_segment(place: Place) -> None:
+    """The caller retries at once, and only the event loop can release the pin of a cancelled sync."""
+    journal = await place.open()
+    end_segment(journal)
+    journal.settle([])
+    (segment,) = journal._sync.settled
+    segment.pins = 1
+    await journal.sync()
+    asyncio.get_running_loop().call_soon(setattr, segment, "pins", 0)
+    await journal.make_room()
+    assert not segment.pins

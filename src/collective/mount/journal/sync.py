@@ -27,6 +27,7 @@ from collective.mount.journal.recovery import check_whole
 from collective.mount.journal.segments import SYNC_FAILED, Segment, disk_failure
 
 REPAIR_SECONDS = 10.0  # between two attempts: each may write the whole journal
+PINNED_SECONDS = 0.001
 
 InThread = Callable[[set[Segment], Callable[[], None]], Awaitable[None]]
 """Runs a function in a thread; the segments stay open until it is over."""
@@ -73,6 +74,8 @@ class SegmentSync:
             for segment in gone:
                 self.settled.remove(segment)
                 segment.remove()
+            if settled and settled[0].pins and not waiting:  # callers retry at once, and the event loop ends a pin
+                await asyncio.sleep(PINNED_SECONDS)
             return gone
 
     async def repair(self, segments: Mapping[int, Segment]) -> None:
