@@ -744,7 +744,7 @@ async def test_all_of_a_removed_file_is_settled_though_its_base_found_no_room(
     async with mounted(world) as mount:
         create = mount.journal.last_seq + 1
         number = await answered_on_a_full_disk(mount, monkeypatch)
-        assert create not in mount.settled
+        assert create in mount.journal._live
         mount.unlink(number, b"file")
         mount.closed(number)
         mount.replay.forget(world.ino(number))

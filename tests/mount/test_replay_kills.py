@@ -345,7 +345,9 @@ async def test_a_base_that_finds_no_room_keeps_the_create_it_follows(
     """A content is answered while more of the file is written, and the disk is full: until the new base is written down
     all that the old one needs stays, so that a mount that dies meanwhile meets no conflict with itself."""
     async with mounted(world) as mount:
+        create_seq = mount.journal.last_seq + 1
         await answered_on_a_full_disk(mount, monkeypatch)
+        assert create_seq in mount.settled, "the overlay would hide later changes of its name"
         assert changes(mount.committer) == ["create"]
         mount.journal.write_held()
         copy = world.killed()

@@ -687,4 +687,6 @@ class WriteBack:
 
     def _settled(self, settled: Settled) -> None:
         self.journal.settle(settled.seqs)
-        self._on_settled(settled)
+        # on a full disk the journal keeps a committed create, but the overlay would hide later changes of its name
+        kept = {seq for flush in settled.arrived for seq in flush.item.seqs}.difference(settled.seqs)
+        self._on_settled(settled._replace(seqs=[*settled.seqs, *kept]))
