@@ -376,6 +376,16 @@ async def test_data_that_went_with_its_segment_was_settled(place: Place, boot: b
     assert again.read(written[2], 0, MIB) == bytes([2]) * MIB
 
 
+async def test_the_ballast_holds_the_settlement_of_many_small_writes(place: Place) -> None:
+    journal = await place.open(settings=JournalSettings(segment_bytes=4 * KIB, reserve_bytes=0, reserve_share=0.0))
+    seqs = [await journal.append_write(INO, 0, b"x", 1) for _ in range(600)]
+    journal.disown(seqs)
+    journal.settle(seqs)
+    before = journal.size_bytes
+    journal.write_held()
+    assert journal.size_bytes - before <= (journal.folder / BALLAST).stat().st_size
+
+
 async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:

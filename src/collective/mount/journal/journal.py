@@ -224,7 +224,7 @@ class Journal:
             self.write_held()
         for segment in await self._sync.run(self._segments):
             self.space.shrunk(segment.end)
-            self.space.allocate_ballast()
+            self.space.allocate_ballast(len(self._live))
 
     @property
     def failure(self) -> CollectiveError | None:
@@ -368,7 +368,8 @@ class Journal:
 
     def _write(self, *parts: Buffer) -> None:
         """What is held or settled goes first. When that is lost, changes are sent again without effect."""
-        settled = records.pack_settled(self._unrecorded) if self._unrecorded else ()
+        # a removed file's records are disowned and then settled, and the ballast has room for each once
+        settled = records.pack_settled([*dict.fromkeys(self._unrecorded)]) if self._unrecorded else ()
         self.space.grown(self._active.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))
         self.pauses.end()
         self._held.clear()
@@ -424,7 +425,7 @@ class Journal:
         self._sync.new_files = True
         self.space.grown(segment.end)
         if len(self._segments) > 1:
-            self.space.allocate_ballast()
+            self.space.allocate_ballast(len(self._live))
         return segment
 
     async def _in_thread(self, segments: set[Segment], function: Callable[[], T]) -> T:

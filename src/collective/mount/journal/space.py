@@ -14,7 +14,8 @@ CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two looks at the fre
 LEAST_SEGMENT_BYTES = MIB
 SEGMENTS = 8  # that a full journal has at least
 BALLAST = "ballast"  # a file beside the segments
-BALLAST_DIVISOR = 16  # of a segment's size: 4 MiB hold the settlement of 500,000 records
+MOST_BALLAST_BYTES = 4 * MIB  # the settlement of 500,000 records
+SETTLEMENT_BYTES, LEAST_RECORD_BYTES = 8, 48  # of one record
 
 
 @dataclass(frozen=True)
@@ -58,13 +59,16 @@ class JournalRoom:
         self.node_reserve_bytes = 0
         """What nodes on the same disk leave free: they could not store what the journal took of that."""
 
-    def allocate_ballast(self) -> None:
-        """Reserve space, if the disk has it, for the records that must be durable before a segment is deleted."""
-        try:
-            with suppress(FileExistsError), open(self._folder / BALLAST, "xb") as ballast:
-                os.posix_fallocate(ballast.fileno(), 0, self.segment_bytes // BALLAST_DIVISOR)
-        except OSError:
-            self.release_ballast()
+    def allocate_ballast(self, record_count: int) -> None:
+        """Reserve space, if the disk has it, to settle so many records and those of one more segment: that must be
+        durable before a segment is deleted."""
+        wanted = min(MOST_BALLAST_BYTES, SETTLEMENT_BYTES * (record_count + self.segment_bytes // LEAST_RECORD_BYTES))
+        with suppress(OSError), open(os.open(self._folder / BALLAST, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as ballast:
+            if (size := ballast.seek(0, os.SEEK_END)) < wanted:
+                try:
+                    os.posix_fallocate(ballast.fileno(), size, wanted - size)
+                except OSError:
+                    ballast.truncate(size)  # the attempt may have taken the disk's last blocks
 
     def release_ballast(self) -> None:
         with suppress(OSError):
