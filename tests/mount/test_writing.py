@@ -1839,12 +1839,9 @@ async def test_a_file_stays_replaced_here_while_others_still_see_it(
     assert not len(mount.writing.view.overlay)
 
 
-async def test_compare_and_set_changes_show_beside_a_cancelled_save(
-    home: Home, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
-    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
-    mount, _ = await mount_of_bob(home)
+@asynccontextmanager
+async def two_waiting_saves(mount: Mount) -> AsyncIterator[Node]:
+    """They replace a file that has a hard link. Yields that file."""
     old = await create(mount, top(mount), b"text", b"old")
     await mount.files.link(old.ino, top(mount), b"backup")
     await mount.settled()
@@ -1852,6 +1849,16 @@ async def test_compare_and_set_changes_show_beside_a_cancelled_save(
         for name in (b"first", b"second"):
             await create(mount, top(mount), name, LOG)
             await mount.files.rename((top(mount), name), (top(mount), b"text"), 0)
+        yield old
+
+
+async def test_compare_and_set_changes_show_beside_a_cancelled_save(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    mount, _ = await mount_of_bob(home)
+    async with two_waiting_saves(mount) as old:
         mount.writing.write_back.drop_removed()
         await submitted(mount.writing.write_back)
         await create(mount, top(mount), b"first", b"again")
@@ -1864,13 +1871,7 @@ async def test_a_link_is_counted_if_a_save_is_cancelled_while_it_waits(
 ) -> None:
     monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
     mount, _ = await mount_of_bob(home)
-    old = await create(mount, top(mount), b"text", b"old")
-    await mount.files.link(old.ino, top(mount), b"backup")
-    await mount.settled()
-    async with held_uploads(mount):
-        for name in (b"first", b"second"):
-            await create(mount, top(mount), name, LOG)
-            await mount.files.rename((top(mount), name), (top(mount), b"text"), 0)
+    async with two_waiting_saves(mount) as old:
         linking = asyncio.create_task(mount.files.link(old.ino, top(mount), b"another"))
         await until(lambda: mount.writing.write_back._queues[old.store_id]._waiters)
         mount.writing.write_back.drop_removed()

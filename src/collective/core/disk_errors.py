@@ -73,7 +73,7 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 def unexpected_error(error: Exception) -> CollectiveError:
-    """What a caller is told of a foreign exception in a handler: only a shortage, which any code may meet, is named."""
+    """The error that a server returns for a handler's unexpected exception. It names only a resource shortage."""
     if isinstance(error, OSError) and is_shortage(error):
         named = disk_error(error, "the coordinator or node cannot answer")
         return CollectiveError(named.message, named.hint).local()  # of no kind: it says nothing about the request

@@ -91,7 +91,7 @@ class Commits:
                     continue
             if await self._record(store, *planned):
                 if unanswered is not None:
-                    self._write_back.send_unchanged(store.feed_id, unanswered)
+                    self._write_back.keep_content_separate(store.feed_id, unanswered)
                 return planned[0]
 
     async def _record(

@@ -346,7 +346,7 @@ class FileFlusher:
         return Settled(seqs, arrived, any(item.is_surprise for item in batch), vacated)
 
     def update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
-        """This mount's own content is no conflict for a queued removal."""
+        """Make the queued removals of a file expect the content that this mount has committed to it."""
         for item in queue.outdated_by(committed):
             change = committed.operation.set_content
             item.operation.ClearField("expectations")
@@ -509,8 +509,8 @@ class FileFlusher:
             file.base_seq = self._journal.hold_base(file.to_record())
 
     def renew_base(self, file: DirtyFile) -> None:
-        """The file's times are no longer those of its base record. Another one is written before the operation that
-        set them is sent; until then recovery takes them from that operation."""
+        """Replace the base record after an operation has set the file's times. The journal writes it before that
+        operation is sent; until then recovery takes the times from the operation."""
         if file.base_seq and not file.unowned:
             try:
                 before, file.base_seq = file.base_seq, self._journal.hold_base(file.to_record())

@@ -158,7 +158,7 @@ class WriteBack:
                 # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
                 # would not have the content that the removal expects.
                 self.discard(file)
-            elif has_name is False:  # no program can remove it again if its upload finds no room
+            elif has_name is False:  # drop it when its upload fails: no program can remove it a second time
                 self._removed[file] = (math.inf, self.discard)
         return operations
 
@@ -207,8 +207,8 @@ class WriteBack:
             self._also_changes_content(store_id, operation)
         return seq
 
-    def send_unchanged(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
-        """The owner may know the id of this queued change, and would then ignore a content that is added to it."""
+    def keep_content_separate(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+        """Add no content to this queued create: the owner may have committed its id, and ignores a repetition."""
         if (create := self._queue(store_id).creates.get(operation.create.inode)) is not None:
             create.takes_content = False
 

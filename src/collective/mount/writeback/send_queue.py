@@ -74,7 +74,7 @@ class QueuedChange:
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
-    vacated: tuple[int, bytes] | None = None  # (parent, name): the source of a rename that was cancelled there
+    vacated: tuple[int, bytes] | None = None  # (parent, name): its source, if it is a cancelled replacing rename
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
 
@@ -178,7 +178,7 @@ class StoreQueue:
         return (item.operation for item in sorted(self._by_inode.get(number, ()), key=attrgetter("ticket")))
 
     def removals_of(self, number: int) -> list[int]:
-        """Their tickets. The schedule does not know those that `cancel_names` moved: they keep their keys."""
+        """The tickets of the operations that unlink or replace an inode, with those that `cancel_names` rewrote."""
         return [item.ticket for item in self._by_inode.get(number, ()) if unlinked_by(item.operation) == number]
 
     def outdated_by(self, content: QueuedChange) -> list[QueuedChange]:
@@ -359,7 +359,7 @@ class StoreQueue:
                 size += item.change.ByteSize()
                 item.takes_content = False
             if not item.operation_seq and any(not self.schedule.is_taken(one.ticket) for one in self.outdated_by(item)):
-                break  # what they must expect depends on the answer
+                break  # the answer to this content updates the precondition of a removal
         return batch
 
     async def _send(self, batch: list[QueuedChange]) -> None:
