@@ -638,6 +638,7 @@ async def test_readers_of_a_silent_home_hold_up_no_other(
 
     monkeypatch.setattr(MemorySource, "fill", fill)
     async with mounted(cache_size_bytes=16 * MIB) as library:
+        await run("dd", f"if={library}/silent", "count=0")  # a first open waits for the pages that others are reading
         dd, places = ("dd", f"if={library}/silent", "bs=1", "count=9"), range(MIB, len(silent), 2 * MIB)
         readers = [await asyncio.create_subprocess_exec(*dd, f"skip={at}", stdout=subprocess.PIPE) for at in places]
         async with asyncio.timeout(10):

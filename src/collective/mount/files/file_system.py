@@ -183,7 +183,7 @@ class FileSystem:
         self._kernel_cache.changed_here(old[0])
         self._kernel_cache.changed_here(new[0])
         if replaced is not None:
-            self._kernel_cache.changed_here(replaced.ino)
+            self._kernel_cache.ctime_changed_here(replaced.ino)
             self._keep_removed(replaced)
 
     def _keep_removed(self, node: Node) -> None:
@@ -222,7 +222,7 @@ class FileSystem:
         self.listings.name_changed(*entry, is_new=False)
         self._kernel_cache.removed(entry, removed, self._now())
         self._kernel_cache.changed_here(entry[0])
-        self._kernel_cache.changed_here(removed)
+        self._kernel_cache.ctime_changed_here(removed)
 
     def standing(self, parent_ino: int, name: bytes, ino: int) -> Node | None:
         """The node, if the name still belongs to that inode: others may have moved what was just made."""
@@ -268,7 +268,7 @@ class FileSystem:
         """`value` None removes it."""
         _check_xattr(name)
         await self._changing().set_xattr(ino, name, value)
-        self._kernel_cache.changed_here(ino)
+        self._kernel_cache.ctime_changed_here(ino)
 
     # ------------------------------------------------------------------ directories
 
@@ -317,11 +317,19 @@ class FileSystem:
 
     async def _with_present_size(self, node: Node) -> Node:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one
-        ended. The node as it is after that."""
-        if self._kernel_cache.has_other_attributes(node):
-            await self._files.take_back(Invalidation(node.ino, attributes_only=True))
+        ended. The node as it is after that.
+
+        No invalidation may follow the open: the kernel would ignore the size that it is asking for at that moment.
+        Source: attr_version in the kernel's fs/fuse/inode.c.
+        """
+        if await self._files.wait_for_invalidations(node.ino):
             with suppress(NotFound):
-                return self._view.get(node.ino)
+                node = self._view.get(node.ino)
+        if stale := self._kernel_cache.stale_attributes(node):
+            await self._files.take_back(stale)
+            await self._files.wait_for_invalidations(node.ino)
+            with suppress(NotFound):
+                node = self._view.get(node.ino)
         return node
 
     async def check_name(self, ino: int, flags: int, thread: int, *, holds_inode: bool = False) -> Node | None:

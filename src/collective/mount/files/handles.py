@@ -42,6 +42,15 @@ class OpenInode:
     keeps: bool = False
     pages_key: Hashable = None  # the oldest content of which the kernel may have pages; None: unknown
     changed: DirtyFile | None = None  # this mount's changes since the library's content was looked up
+    dropping_handle: int = 0
+    """The first handle whose open(2) drops the kernel's pages, until one such call has finished. The kernel drops them
+    in the opening thread, without a lock: an open that kept the cache meanwhile could read parts of the old content.
+    Source: fuse_open in the kernel's fs/fuse/file.c."""
+
+    def used_by(self, handle: int) -> None:
+        """A request came through this handle, so its open(2) has finished."""
+        if handle >= self.dropping_handle:
+            self.dropping_handle = 0
 
     @property
     def sent(self) -> DirtyFile | None:

@@ -26,6 +26,7 @@ Entry = tuple[int, bytes]
 MAXIMUM_CACHED = 50_000  # beyond it the oldest are left to their timeout
 MOST_REPLACED = 1000  # files whose names became others': a program may be about to open one by what the kernel knew
 MOST_EARLIER_NAMES = 4  # of one inode: each may cost a lookup when it is opened
+MOST_EARLIER_SIZES = 10_000  # each matters for one timeout
 PAGE = 32  # names of a folder that are compared with one question: 0.3 ms, where each by itself takes 3 ms
 WORTH_A_PAGE = PAGE // 4
 SORTED_AT_ONCE = 100  # of what is cached: as long as a comparison
@@ -73,6 +74,9 @@ class KernelCache:
         self._earlier_names = BoundedMap[int, list[Entry]](MAXIMUM_CACHED)  # ino -> its entries before that one
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
         self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
+        self._earlier_sizes = BoundedMap[int, int](MOST_EARLIER_SIZES)
+        """By ino, a size that the kernel may use until an invalidation. Sending a newer one is not enough: the kernel
+        applies that only when the thread that asked runs again."""
         self._lost_a_name = BoundedMap[int, _NameLoss](MOST_REPLACED)  # by ino
 
     def __len__(self) -> int:
@@ -83,6 +87,8 @@ class KernelCache:
         nodes = self._nodes
         before = nodes.pop(node.ino, None)
         nodes[node.ino] = (node, now, parent_ino or (before[2] if before is not None else 0))
+        if before is not None and before[0].size_bytes != node.size_bytes:
+            self._earlier_sizes[node.ino] = before[0].size_bytes
         if self._sizes_dropped:
             self._sizes_dropped.pop(node.ino, None)
         if len(nodes) > MAXIMUM_CACHED:
@@ -95,8 +101,8 @@ class KernelCache:
         nodes, entries, name_of = self._nodes, self._entries, self._name_of
         for _, name, node in listed:
             ino, entry = node.ino, (parent_ino, name)
-            if ino in nodes:
-                nodes.move_to_end(ino)
+            if (cached := nodes.pop(ino, None)) and cached[0].size_bytes != node.size_bytes:
+                self._earlier_sizes[ino] = cached[0].size_bytes
             nodes[ino] = (node, now, parent_ino)
             if (before := entries.pop(entry, None)) and before[0] != ino:
                 self._lost_a_name[before[0]] = _NameLoss(now)
@@ -145,6 +151,12 @@ class KernelCache:
         self._nodes.pop(ino, None)
         self._sizes_dropped.pop(ino, None)
 
+    def ctime_changed_here(self, ino: int) -> None:
+        """As `changed_here`, for a name or an extended attribute: the kernel asks again at stat(2), but read(2) goes on
+        with the cached size. Source: fuse_update_ctime in the kernel's fs/fuse/dir.c."""
+        self._drop_node(ino)
+        self.changed_here(ino)
+
     def renamed(self, old: Entry, new: Entry, now: float, *, exchanged: bool) -> None:
         """The kernel asked for a rename: what it has cached of the old name now belongs to the new one, even if
         that was stale and another file has moved."""
@@ -155,7 +167,7 @@ class KernelCache:
                 if may_be_stale and self._entry(*entry) != cached[0]:
                     self._lost_a_name[cached[0]] = _NameLoss(now)
                 self._put_entry(entry, cached[0], now)
-                self.changed_here(cached[0])
+                self.ctime_changed_here(cached[0])
 
     def size_of(self, ino: int) -> int | None:
         """A file's size as the kernel has it cached; None when that is long ago, or it changed the file since.
@@ -165,12 +177,19 @@ class KernelCache:
         cached = self._nodes.get(ino)
         return cached[0].size_bytes if cached is not None else self._sizes_dropped.get(ino)
 
-    def has_other_attributes(self, node: Node) -> bool:
-        """Whether the kernel may have older attributes of this inode."""
+    def stale_attributes(self, node: Node) -> Invalidation | None:
+        """What the kernel has to drop if it may use older attributes of this inode."""
         cached = self._nodes.get(node.ino)
-        if cached is None:
-            return self._sizes_dropped.get(node.ino, node.size_bytes) != node.size_bytes
-        return cached[0] is not node and _attributes(cached[0]) != _attributes(node)
+        has_changed = cached is not None and cached[0] is not node and _attributes(cached[0]) != _attributes(node)
+        if not has_changed and self._earlier_sizes.get(node.ino, node.size_bytes) == node.size_bytes:
+            return None
+        self._drop_node(node.ino)
+        return Invalidation(node.ino, attributes_only=True)
+
+    def _drop_node(self, ino: int) -> None:
+        if (cached := self._nodes.pop(ino, None)) is not None:
+            self._sizes_dropped[ino] = cached[0].size_bytes
+            self._earlier_sizes.setdefault(ino, cached[0].size_bytes)
 
     def name_of(self, ino: int) -> Entry | None:
         """The name by which the kernel found this inode last, as long as that is remembered."""
@@ -207,7 +226,9 @@ class KernelCache:
     def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
         """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""
         for stale in batch:
-            if stale.name is not None:
+            if stale.name is None:
+                self._earlier_sizes.pop(stale.ino, None)
+            else:
                 cached = self._entries.get((stale.ino, stale.name))
                 if cached is not None and cached[1] <= began:
                     self._take_entry((stale.ino, stale.name))
@@ -278,9 +299,9 @@ class KernelCache:
         """What the kernel has to drop of an inode; that is no longer expected to be cached then."""
         if current is not None and (current == cached or _attributes(current) == _attributes(cached)):
             return None
-        if self._nodes.pop(cached.ino, None) is None:
+        if cached.ino not in self._nodes:
             return None
-        self._sizes_dropped[cached.ino] = cached.size_bytes
+        self._drop_node(cached.ino)
         if current is not None and stat.S_IFMT(current.mode ^ cached.mode) and (entry := self.name_of(cached.ino)):
             return Invalidation(
                 *entry

@@ -53,6 +53,7 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
 REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
+INVALIDATION_SECONDS = 0.5
 DROP_SECONDS = 0.1
 """How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
 kernel's queue behind such writes: it is dropped once they are answered."""
@@ -73,7 +74,7 @@ class OpenedFile(NamedTuple):
 
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
-    `is_locked`, `take_back` and `revalidate`."""
+    `is_locked`, `take_back`, `invalidations_of` and `revalidate`."""
 
     def __init__(
         self,
@@ -99,6 +100,7 @@ class OpenFiles:
         """Whether a program of this machine has locked the file."""
         self.take_back: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
         """Has the kernel drop a name, attributes or pages."""
+        self.invalidations_of: Callable[[int], list[asyncio.Future[None]]] = lambda ino: []
         self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
 
     async def names_changed(self, names: Iterable[bytes]) -> None:
@@ -111,6 +113,12 @@ class OpenFiles:
         an unlink or rename may hold the folder until it gets that inode."""
         timeout = REVALIDATE_SECONDS if holds_inode else None
         await asyncio.wait({self._dropping.start(self.take_back(name))}, timeout=timeout)
+
+    async def wait_for_invalidations(self, ino: int) -> bool:
+        """Whether any were under way. The wait is limited, since their batch may need a lock that the caller holds."""
+        if under_way := self.invalidations_of(ino):
+            await asyncio.wait(under_way, timeout=INVALIDATION_SECONDS)
+        return bool(under_way)
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
@@ -149,9 +157,11 @@ class OpenFiles:
         if handle.writes:
             self._counted(handle, writing=True)
             self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
-        keeps_cache = self._cached_keys.get(node.ino) == opened.key
+        if self._cached_keys.get(node.ino) != opened.key:
+            opened.dropping_handle = number
+        keeps_cache = not opened.dropping_handle
         self._cached_keys[node.ino] = opened.key
-        if len(opened.handles) == 1:
+        if len(opened.handles) == 1 or not keeps_cache:
             opened.pages_key = opened.key
         if opened.content is not None and not handle.writes and not keeps_cache:
             self.reader.prepare(opened.content)
@@ -339,6 +349,7 @@ class OpenFiles:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
         handle = self.handles[number]
         opened = handle.opened
+        opened.used_by(number)
         if not (direct := bool(handle.flags & os.O_DIRECT)):
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
@@ -483,6 +494,7 @@ class OpenFiles:
     def flush(self, number: int) -> None:
         """close(2). Raises: the error that the content met on its way to the library."""
         handle = self.handles[number]
+        handle.opened.used_by(number)
         if handle.writes and self._written is not None:
             handle.flushed = True
             self._written.write_back.closing(handle.opened.ino)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from itertools import islice
 
 from collective.core.observe import Observer
 from collective.core.tasks import finish
@@ -37,6 +39,7 @@ class Invalidator:
     observer: Observer
     on_change: Callable[[], None] = lambda: None  # called before anything is compared
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _batches: dict[asyncio.Future[None], list[Invalidation]] = field(default_factory=dict)
 
     async def follow_changes(self, names: Names, changes: AsyncIterator[object] | None) -> None:
         """Runs until cancelled. `changes` yields whenever the counter may have grown; without it, and once it ended or
@@ -76,24 +79,45 @@ class Invalidator:
         """Have the kernel forget stale entries with these names now."""
         await self._invalidate_stale(self.kernel_cache.stale_named(set(names)))
 
+    def under_way(self, ino: int) -> list[asyncio.Future[None]]:
+        """The batches that are about to invalidate this inode's attributes."""
+        return [
+            sent for sent, batch in self._batches.items() if any(one.ino == ino and one.name is None for one in batch)
+        ]
+
     async def _invalidate_stale(self, found: Iterable[Invalidation | None]) -> int:
         """Returns how many were compared."""
-        batch: list[Invalidation] = []
-        compared = 0
-        for compared, stale in enumerate(found, start=1):
-            if stale is not None:
-                batch.append(stale)
-            if compared % COMPARISONS_PER_BATCH == 0:
-                await self.invalidate(*batch)
-                batch = []
-            elif compared % COMPARISONS_PER_TURN == 0:
-                await asyncio.sleep(0)
-        await self.invalidate(*batch)
-        return compared
+        rest, compared = iter(found), 0
+        while True:
+            end = compared + COMPARISONS_PER_BATCH
+            async with self._batch() as batch:
+                for stale in islice(rest, COMPARISONS_PER_BATCH):
+                    compared += 1
+                    if stale is not None:
+                        batch.append(stale)
+                    if compared % COMPARISONS_PER_TURN == 0:
+                        await asyncio.sleep(0)
+            if compared < end:
+                return compared
 
-    async def invalidate(self, *batch: Invalidation) -> None:
+    async def invalidate(self, *stale: Invalidation) -> None:
         """Have the kernel forget these; it has when this returns."""
+        async with self._batch() as batch:
+            batch.extend(stale)
 
+    @asynccontextmanager
+    async def _batch(self) -> AsyncIterator[list[Invalidation]]:
+        """What is added inside is sent at the end."""
+        sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        batch = self._batches[sent] = []
+        try:
+            yield batch
+            await self._send(batch)
+        finally:
+            del self._batches[sent]
+            sent.set_result(None)
+
+    async def _send(self, batch: list[Invalidation]) -> None:
         def send() -> None:
             for stale in batch:
                 self.note(stale)

@@ -1,0 +1,76 @@
+"""A program that opens a file after a change elsewhere gets neither old pages nor the old size from the kernel."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+
+import pytest
+from memory_library import ROOT_INO
+
+from collective.mount.files.file_system import FileSystem
+from collective.mount.files.kernel_cache import Invalidation, KernelCache
+from collective.mount.files.open_files import OpenFiles
+from collective.mount.kernel.cache_invalidation import COMPARISONS_PER_TURN, Invalidator
+
+
+@pytest.fixture
+async def mount(names):
+    """The kernel has cached a file. `notes` are the invalidations that it gets."""
+    ino, notes, cache = names.make_file(b"a", b"old"), [], KernelCache(names, 5.0)
+    invalidator = Invalidator(cache, notes.append, None)
+    files = OpenFiles(names, None)
+    files.take_back, files.invalidations_of = invalidator.invalidate, invalidator.under_way
+    system = FileSystem(names, files, cache, lambda: 0.0, None, None)
+    system.lookup(ROOT_INO, b"a")
+    return SimpleNamespace(
+        ino=ino,
+        notes=notes,
+        cache=cache,
+        invalidator=invalidator,
+        files=files,
+        open=lambda: system.open(ino, os.O_RDONLY),
+        change=lambda: names.replace_content(ino, b"longer", version=2),
+    )
+
+
+async def test_opens_drop_pages_until_one_of_them_has_finished(mount):
+    earlier = await mount.open()
+    mount.change()
+    first, second = await mount.open(), await mount.open()
+    mount.files.flush(earlier.handle)
+    assert [first.keep_cache, second.keep_cache, (await mount.open()).keep_cache] == [False] * 3
+    assert await mount.files.read(second.handle, 0, 9) == b"longer"
+    assert (await mount.open()).keep_cache
+
+
+@pytest.mark.parametrize("before", ["stat", "listing", "rename", "xattr"])
+async def test_the_old_size_is_invalidated_whatever_came_before_the_open(mount, names, before):
+    mount.change()
+    match before:
+        case "stat":
+            mount.cache.add(names.get(mount.ino), 0.0)
+        case "listing":
+            mount.cache.add_entries([(1, b"a", names.get(mount.ino))], 0.0, ROOT_INO)
+        case "rename":
+            mount.cache.renamed((ROOT_INO, b"a"), (ROOT_INO, b"a"), 0.0, exchanged=False)
+        case "xattr":
+            mount.cache.ctime_changed_here(mount.ino)
+    await mount.open()
+    assert mount.notes == [Invalidation(mount.ino, attributes_only=True)]
+
+
+async def test_one_invalidation_serves_all_opens_and_none_follows(mount, names):
+    await mount.open()
+    mount.change()
+    await asyncio.gather(mount.open(), mount.open(), mount.open())
+    assert not any([*mount.cache.stale(0.0), *mount.files.stale()])
+    mount.cache.add(names.get(mount.ino), 0.0)
+    await mount.open()
+    assert mount.notes == [Invalidation(mount.ino, attributes_only=True)]
+
+
+async def test_an_open_waits_for_an_invalidation_that_is_still_being_batched(mount):
+    mount.change()
+    found = [*mount.cache.stale(0.0), *[None] * 3 * COMPARISONS_PER_TURN]
+    await asyncio.gather(mount.invalidator._invalidate_stale(found), mount.open())
+    assert mount.notes == [Invalidation(mount.ino)]
