@@ -28,6 +28,7 @@ async def mount(names):
         cache=cache,
         invalidator=invalidator,
         files=files,
+        getattr=lambda: system.getattr(ino),
         open=lambda: system.open(ino, os.O_RDONLY),
         change=lambda: names.replace_content(ino, b"longer", version=2),
     )
@@ -74,3 +75,10 @@ async def test_an_open_waits_for_an_invalidation_that_is_still_being_batched(mou
     found = [*mount.cache.stale(0.0), *[None] * 3 * COMPARISONS_PER_TURN]
     await asyncio.gather(mount.invalidator._invalidate_stale(found), mount.open())
     assert mount.notes == [Invalidation(mount.ino)]
+
+
+async def test_a_removed_file_does_not_pass_its_size_on_with_its_number(mount, names):
+    await mount.open()
+    names.remove(b"a")
+    await mount.invalidator._invalidate_stale(mount.cache.stale(0.0))
+    assert mount.cache.stale_attributes(mount.getattr()._replace(size_bytes=9))

@@ -364,6 +364,15 @@ def test_an_open_file_keeps_its_size_when_another_homes_changes(homes: Homes, mo
         assert node.size_bytes == tree.content(node).size_bytes == 5000
 
 
+def test_a_file_is_not_opened_with_the_size_of_the_one_it_replaced(homes: Homes) -> None:
+    put(homes.carol, b"/media/Up.srt", b"short")
+    before = homes.tree.get(homes.ino("Up.srt"))
+    put(homes.carol, b"/media/Up.srt", b"much longer")
+    with pytest.raises(NotFound):
+        homes.tree.opened(before)
+    assert homes.tree.open_as(before.ino) is None
+
+
 async def test_the_tree_is_not_searched_for_a_file_that_was_removed(
     homes: Homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

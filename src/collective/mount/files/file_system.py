@@ -77,7 +77,9 @@ class FileSystem:
         try:
             node = self._view.get(ino)
         except NotFound:
-            return self._still_in_use(ino) or self._files.node_of_removed(ino)
+            node = self._still_in_use(ino) or self._files.node_of_removed(ino)
+            self._kernel_cache.add_removed(node)
+            return node
         return self._note_cached(self._files.as_read(node))
 
     def stored_bytes(self, node: Node) -> int:

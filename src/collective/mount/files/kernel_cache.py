@@ -96,6 +96,10 @@ class KernelCache:
         if name:
             self._put_entry((parent_ino, name), node.ino, now)
 
+    def add_removed(self, node: Node) -> None:
+        """The kernel caches a removed file's attributes. A merged mount gives its number to the next at that path."""
+        self._earlier_sizes[node.ino] = node.size_bytes
+
     def add_entries(self, listed: Sequence[tuple[int, bytes, Node]], now: float, parent_ino: int) -> None:
         """As `add` of each entry of a page of a listing: (position, name, node)."""
         nodes, entries, name_of = self._nodes, self._entries, self._name_of

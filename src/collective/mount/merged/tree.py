@@ -215,7 +215,10 @@ class MergedTree:
 
     def opened(self, node: Node) -> None:
         """The first program opens a file. Raises: NotFound, Refused."""
-        self._open[node.ino] = self._source(node).ino
+        source = self._source(node)
+        if source.size_bytes != node.size_bytes:
+            raise NotFound("another file has the name")  # the kernel would read it with the size of `node`
+        self._open[node.ino] = source.ino
 
     def closed(self, ino: int) -> None:
         """The last program has closed a file."""
