@@ -5,7 +5,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from memory_library import ROOT_INO
+from memory_library import ROOT_INO, until
 
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
@@ -62,7 +62,7 @@ async def test_the_old_size_is_invalidated_whatever_came_before_the_open(mount, 
 
 async def test_one_invalidation_serves_all_opens_and_none_follows(mount, names):
     await mount.open()
-    mount.change()
+    names.replace_content(mount.ino, b"x", version=2)
     await asyncio.gather(mount.open(), mount.open(), mount.open())
     assert not any([*mount.cache.stale(0.0), *mount.files.stale()])
     mount.cache.add(names.get(mount.ino), 0.0)
@@ -82,3 +82,20 @@ async def test_a_removed_file_does_not_pass_its_size_on_with_its_number(mount, n
     names.remove(b"a")
     await mount.invalidator._invalidate_stale(mount.cache.stale(0.0))
     assert mount.cache.stale_attributes(mount.getattr()._replace(size_bytes=9))
+
+
+async def test_an_open_file_grows_only_after_its_padded_page_is_dropped(mount):
+    await mount.open()
+    mount.change()
+    assert mount.getattr().size_bytes == len(b"old")
+    await mount.open()
+    assert mount.notes[:2] == [Invalidation(mount.ino), Invalidation(mount.ino, attributes_only=True)]
+    assert mount.getattr().size_bytes == len(b"longer")
+
+
+async def test_an_idle_reader_finds_the_new_size_at_its_first_call(mount):
+    await mount.open()
+    mount.change()
+    await mount.invalidator._invalidate_stale(mount.files.stale())
+    await until(lambda: len(mount.notes) == 2)
+    assert mount.getattr().size_bytes == len(b"longer")

@@ -26,6 +26,7 @@ from collective.mount.files.prefetch import has_chunks
 from collective.mount.library_interface import Names, Space
 
 MAXIMUM_NAME_BYTES = 255
+INVALIDATION_ROUNDS = 3  # for one open: a file may change all the time
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 SET_IDS = stat.S_ISUID | stat.S_ISGID
@@ -324,12 +325,11 @@ class FileSystem:
         No invalidation may follow the open: the kernel would ignore the size that it is asking for at that moment.
         Source: attr_version in the kernel's fs/fuse/inode.c.
         """
-        if await self._files.wait_for_invalidations(node.ino):
-            with suppress(NotFound):
-                node = self._view.get(node.ino)
-        if stale := self._kernel_cache.stale_attributes(node):
-            await self._files.take_back(stale)
-            await self._files.wait_for_invalidations(node.ino)
+        for rounds_left in reversed(range(INVALIDATION_ROUNDS)):
+            if not (rounds_left and await self._files.wait_for_invalidations(node)):
+                if (stale := self._kernel_cache.stale_attributes(node)) is None:
+                    break
+                await self._files.take_back(stale)
             with suppress(NotFound):
                 node = self._view.get(node.ino)
         return node

@@ -30,6 +30,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.tasks import Tasks
 from collective.mount.files.file_contents import FileContents
+from collective.mount.files.growth import Growth
 from collective.mount.files.handles import (
     CHANGED_HERE,
     REMEMBERED_INODES,
@@ -114,11 +115,15 @@ class OpenFiles:
         timeout = REVALIDATE_SECONDS if holds_inode else None
         await asyncio.wait({self._dropping.start(self.take_back(name))}, timeout=timeout)
 
-    async def wait_for_invalidations(self, ino: int) -> bool:
-        """Whether any were under way. The wait is limited, since their batch may need a lock that the caller holds."""
-        if under_way := self.invalidations_of(ino):
+    async def wait_for_invalidations(self, node: Node) -> bool:
+        """Whether any were under way. The wait for batches is limited: they may need a lock that the caller holds."""
+        opened = self._open.get(node.ino)
+        growth = opened and (self._withheld_growth(opened, node) or opened.growth)
+        if catching_up := growth and growth.task:
+            await asyncio.wait({catching_up})
+        if under_way := self.invalidations_of(node.ino):
             await asyncio.wait(under_way, timeout=INVALIDATION_SECONDS)
-        return bool(under_way)
+        return bool(catching_up or under_way)
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
@@ -157,6 +162,9 @@ class OpenFiles:
         if handle.writes:
             self._counted(handle, writing=True)
             self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
+            opened.growth = None
+        elif len(opened.handles) == 1 and self._dirty(node.ino) is None:
+            opened.growth = Growth(node.ino, node.size_bytes)
         if self._cached_keys.get(node.ino) != opened.key:
             opened.dropping_handle = number
         keeps_cache = not opened.dropping_handle
@@ -273,7 +281,10 @@ class OpenFiles:
                 opened.pages_key = None
             elif opened.handles:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
-                    opened.pages_key = self._key(self._view.content(self._view.get(opened.ino)))
+                    node = self._view.get(opened.ino)
+                    opened.pages_key = self._key(self._view.content(node))
+                    if self._withheld_growth(opened, node):
+                        before = opened.pages_key  # that drops the pages
             yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
 
     def as_read(self, node: Node) -> Node:
@@ -287,10 +298,19 @@ class OpenFiles:
             with suppress(NotFound):
                 node = self._view.get(node.ino)
                 self._look(opened, node, counter)
-        if not opened.keeps:
-            return node
-        opened.cached_reads += 1
-        return opened.node
+        if opened.keeps:
+            opened.cached_reads += 1
+            return opened.node
+        growth = self._withheld_growth(opened, node)
+        return node if growth is None else node._replace(size_bytes=growth.shown_bytes)
+
+    def _withheld_growth(self, opened: OpenInode, node: Node) -> Growth | None:
+        """If the kernel must drop pages before it gets this size; that is started."""
+        growth = opened.growth
+        if growth is None or not growth.is_withheld(node.size_bytes):
+            return None
+        growth.task = growth.task or self._dropping.start(growth.catch_up(self.take_back))
+        return growth
 
     async def _renew_unlocked(self, opened: OpenInode) -> None:
         """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
@@ -476,7 +496,7 @@ class OpenFiles:
         finally:
             opened = self._open.get(node.ino)
             if opened is not None:
-                opened.seen = CHANGED_HERE
+                opened.seen, opened.growth = CHANGED_HERE, None
             self._written.write_back.closed(node.ino)
 
     async def _held(self, node: Node) -> Node:
