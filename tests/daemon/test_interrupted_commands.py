@@ -18,7 +18,7 @@ from collective.cli import versions
 from collective.cli.main import collective
 from collective.core.errors import Full, Unreachable
 from collective.core.layout import encrypted_size
-from collective.daemon.commands import put
+from collective.daemon.commands import portion_upload, put
 from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
@@ -99,6 +99,21 @@ def test_a_spent_quota_does_not_refuse_the_question_that_move_asks_after_its_com
     check(control_pb2.BeginUploadRequest(size_bytes=5000, needed_bytes=0))
     with pytest.raises(Full):
         check(control_pb2.BeginUploadRequest(size_bytes=5000))
+
+
+async def test_files_that_are_put_again_need_no_more_of_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    catalog, side, file = Mock(), Mock(), Mock(size_bytes=10_000)
+    catalog.writer.earlier_by_member.quota_left.return_value = QuotaLeft(0, 20_000, "full", is_spent=False)
+    service = PathChangeService(catalog, Mock(), Mock(), Mock(), Mock())
+    control = Mock(call=AsyncMock(side_effect=lambda asked, _: service._check_quota(Mock(), file, asked)))
+    for name in ("UploadPlan", "NodeClient", "_as_before"):
+        monkeypatch.setattr(portion_upload, name, Mock(return_value=AsyncMock()))
+    monkeypatch.setattr(portion_upload, "missing_bytes", AsyncMock(return_value=0))
+    side.reader.tree.resolve.return_value = file
+    asked = partial(control_pb2.BeginUploadRequest, size_bytes=20_128)
+    await portion_upload._begin(control, side, [file, file], asked())
+    with pytest.raises(Full):
+        await portion_upload._begin(control, side, [file, Mock(size_bytes=10_001)], asked())
 
 
 async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:

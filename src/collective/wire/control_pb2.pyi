@@ -1601,6 +1601,7 @@ class BeginUploadRequest(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     STORE_ID_FIELD_NUMBER: _builtins.int
     NEEDED_BYTES_FIELD_NUMBER: _builtins.int
+    GROWTH_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     """of the file to be written"""
     owner: _builtins.str
@@ -1609,6 +1610,8 @@ class BeginUploadRequest(_message.Message):
     """instead of path and owner: a mount knows the DataStore already"""
     needed_bytes: _builtins.int
     """sealed bytes of it that this home does not store yet; absent: all of it"""
+    growth_bytes: _builtins.int
+    """what it adds to the files that it replaces; absent: it replaces the one at path"""
     def __init__(
         self,
         *,
@@ -1617,13 +1620,19 @@ class BeginUploadRequest(_message.Message):
         size_bytes: _builtins.int = ...,
         store_id: _builtins.bytes = ...,
         needed_bytes: _builtins.int | None = ...,
+        growth_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_needed_bytes", b"_needed_bytes", "needed_bytes", b"needed_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_growth_bytes", b"_growth_bytes", "_needed_bytes", b"_needed_bytes", "growth_bytes", b"growth_bytes", "needed_bytes", b"needed_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_needed_bytes", b"_needed_bytes", "needed_bytes", b"needed_bytes", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_growth_bytes", b"_growth_bytes", "_needed_bytes", b"_needed_bytes", "growth_bytes", b"growth_bytes", "needed_bytes", b"needed_bytes", "owner", b"owner", "path", b"path", "size_bytes", b"size_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__growth_bytes: _TypeAlias = _typing.Literal["growth_bytes"]  # noqa: Y015
+    _WhichOneofArgType__growth_bytes: _TypeAlias = _typing.Literal["_growth_bytes", b"_growth_bytes"]  # noqa: Y015
     _WhichOneofReturnType__needed_bytes: _TypeAlias = _typing.Literal["needed_bytes"]  # noqa: Y015
     _WhichOneofArgType__needed_bytes: _TypeAlias = _typing.Literal["_needed_bytes", b"_needed_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__growth_bytes) -> _WhichOneofReturnType__growth_bytes | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__needed_bytes) -> _WhichOneofReturnType__needed_bytes | None: ...
 
 Global___BeginUploadRequest: _TypeAlias = BeginUploadRequest  # noqa: Y015

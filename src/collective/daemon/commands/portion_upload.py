@@ -116,12 +116,21 @@ async def _begin(
         return await control.call(asked, control_pb2.BeginUploadReply)
     except Full:
         asked.needed_bytes = 0
+        asked.growth_bytes = max(0, sum(_growth_bytes(side.reader, file, asked.owner) for file in files))
         plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
         planned = [(file.source, _as_before(plan, side.reader, file, asked.owner)) for file in files]
         with _reading(files[0].source):
             async with aclosing(NodeClient(plan, side.dial)) as client:
                 asked.needed_bytes = await missing_bytes(planned, client)
         return await control.call(asked, control_pb2.BeginUploadReply)
+
+
+def _growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
+    """How much larger a file is than what stands at its path."""
+    try:
+        return file.size_bytes - reader.tree.resolve(file.path, owner or None).size_bytes
+    except CollectiveError:  # nothing does, or this home may not read it
+        return file.size_bytes
 
 
 def _as_before(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:

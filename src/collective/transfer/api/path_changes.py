@@ -337,6 +337,8 @@ class PathChangeService:
         DataStore it reads all its files. Raises: Full."""
         member, size_bytes = self.own_address.domain, request.size_bytes
         reader, more = self.catalog.reader, size_bytes - (standing.size_bytes if standing is not None else 0)
+        if request.HasField("growth_bytes"):
+            more = request.growth_bytes
         if more <= 0 and request.HasField("needed_bytes") and not request.needed_bytes:
             return  # the caller only asks which chunks the nodes have
         used = self.catalog.writer.files_by_member.of(reader, store)
