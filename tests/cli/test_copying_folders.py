@@ -735,3 +735,15 @@ def test_a_hard_link_is_not_lost_when_its_first_name_is_replaced(
     library.run("put", "--move", folder, "/media/linked", fails=True)
     assert (folder / "b").read_text() == "old"
     library.run("get", "/media/linked/b", tmp_path / "b", fails=True)
+
+
+def test_hard_links_between_datastores_are_stored_in_each(library: Library, source: Path, tmp_path: Path) -> None:
+    library.run("datastore", "create", "/media/films", "--replicas", "1")
+    (source / "films").mkdir()
+    (source / "download").write_text("a film")
+    for name in "ab":
+        os.link(source / "download", source / "films" / name)
+    library.run("put", "--move", source, "/media")
+    library.run("get", "/media", tmp_path / "back")
+    assert (tmp_path / "back/download").read_text() == (tmp_path / "back/films/a").read_text() == "a film"
+    assert (tmp_path / "back/films/a").samefile(tmp_path / "back/films/b")

@@ -12,7 +12,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from collective.catalog import DataStore
@@ -160,9 +160,11 @@ def _by_datastore(
     """The files by the DataStore that they go to: others may lie below the one that was named. Raises: NotFound.
 
     The second list has the folders that are DataStores, or lead to some: they exist already and keep what they have.
+    A file with names in several DataStores is stored in each.
     """
     found: dict[bytes, tuple[DataStore, Spool[LocalFile]]] = {}
     standing = []
+    first_names: dict[tuple[bytes, bytes], bytes] = {}  # by DataStore, and the file's first name in another
     for file in files:
         try:
             store, rest = side.reader.tree.datastore_at(file.path, owner or None)
@@ -177,7 +179,11 @@ def _by_datastore(
             continue
         if store.feed_id not in found:
             found[store.feed_id] = store, Spool(files.folder)
-        found[store.feed_id][1].extend([file])
+        placed = file
+        if file.same_file and side.reader.tree.datastore_at(file.same_file, owner or None)[0].feed_id != store.feed_id:
+            first = first_names.setdefault((store.feed_id, file.same_file), file.path)
+            placed = replace(file, same_file=first if first != file.path else b"")
+        found[store.feed_id][1].extend([placed])
     return list(found.values()), standing
 
 
