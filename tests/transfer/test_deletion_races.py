@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -94,6 +94,17 @@ async def test_a_longer_retention_holds_for_a_release_under_way(owner: Owner, mo
     monkeypatch.setattr(release, "give_up", keep_longer)
     await owner.deletion.release_ended()
     assert len(list_versions(writer, b"/media/plan")) == 3
+
+
+async def test_the_trash_of_a_folder_with_a_datastore_inside_is_emptied_too(owner: Owner) -> None:
+    for path in (b"/media/papers/junk", b"/media/beside"):
+        put(owner.catalog, path)
+        commit_path(owner.catalog, operation_id(), control_pb2.RemovePath(path=path), "")
+    datastores.create_datastore(owner.catalog.writer, b"/media/papers/taxes", 0, 0, {})
+    await TrashService(owner.catalog, owner.deletion).empty(
+        Mock(), control_pb2.EmptyTrashRequest(path=b"/media/papers")
+    )
+    assert [item.path for item in list_removed(owner.catalog.writer, b"/media", "")] == [b"/media/beside"]
 
 
 @pytest.mark.parametrize("words", [["/media"], ["/media/papers"], ["/media", "--versions"]])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore
@@ -88,7 +89,7 @@ class TrashService:
         return given_up
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
-        """Own DataStores at and below a path, deleted ones too; or the one that it lies in, with the rest of the path.
+        """Own DataStores at and below a path, deleted ones too; and the one that it lies in, with the rest of the path.
 
         Append-only ones are passed over, unless there is no other: then it is said why they cannot be emptied.
         """
@@ -97,4 +98,9 @@ class TrashService:
             raise NotFound("no DataStore is yours", "each owner empties the trash of his own")
         if not whole:
             return [self.catalog.reader.tree.datastore_at(path)]
-        return [(store, b"") for store in whole if not store.limits.append_only] or [(whole[0], b"")]
+        named = [(store, b"") for store in whole]
+        with suppress(NotFound):
+            above, rest = self.catalog.reader.tree.datastore_at(path)
+            if rest and above.owner == self.catalog.own_domain:
+                named.append((above, rest))
+        return [(store, folder) for store, folder in named if not store.limits.append_only] or named[:1]
