@@ -418,3 +418,66 @@ def test_queued_changes_do_not_alter_the_past(federation: TestFederation, alice:
         outbox.enqueue(alice.writer, plan.store.feed_id, plan.changes, now=federation.clock.wall())
     assert past.content(past.resolve(one)) == Inline(b"one")
     assert past.content(past.resolve(two)) == Inline(b"two")
+
+
+def move(catalog: Catalog, source: bytes, destination: bytes) -> None:
+    commit_path(catalog, operation_id(), control_pb2.MovePath(source=source, destination=destination), "")
+
+
+def content_at(catalog: Catalog, path: bytes) -> object:
+    return catalog.reader.tree.content(catalog.reader.tree.resolve(path))
+
+
+def test_a_folder_comes_back_with_the_file_that_replaced_another(alice: Catalog) -> None:
+    remove(alice, b"/photos/2026/summer/bad.jpg")
+    move(alice, b"/photos/2026/summer/two.jpg", b"/photos/2026/summer/one.jpg")
+    remove(alice, b"/photos/2026")
+    bring_back(alice, b"/photos/2026")
+    assert content_at(alice, b"/photos/2026/summer/one.jpg") == Inline(b"two")
+
+
+@pytest.mark.parametrize("other", [b"/photos/outside", b"/photos/2026/inside"])
+def test_a_folder_comes_back_with_the_hard_link_that_replaced_a_file(alice: Catalog, other: bytes) -> None:
+    path = b"/photos/2026/summer/one.jpg"
+    put(alice, other, b"better")
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=path, same_file=other), "")
+    remove(alice, b"/photos/2026")
+    bring_back(alice, b"/photos/2026")
+    assert alice.reader.tree.resolve(path).number == alice.reader.tree.resolve(other).number
+
+
+def test_the_past_has_what_was_moved_into_a_later_folder(federation: TestFederation, alice: Catalog) -> None:
+    past = PastTree(alice.reader, int((federation.clock.wall() + 1) * 1e9))
+    federation.clock.advance(HOUR)
+    put(alice, b"/photos/archive/later/file")
+    move(alice, b"/photos/2026", b"/photos/archive")
+    assert [name for name, _ in past.list(past.resolve(b"/photos/archive").ino)] == [b"2026"]
+
+
+def test_a_later_save_by_rename_does_not_hide_a_removal(federation: TestFederation, alice: Catalog) -> None:
+    remove(alice, b"/photos/2026/summer/bad.jpg")
+    federation.clock.advance(HOUR)
+    move(alice, b"/photos/2026/summer/two.jpg", b"/photos/2026/summer/one.jpg")
+    bring_back(alice, b"/photos/2026")
+    assert content_at(alice, b"/photos/2026/summer/bad.jpg") == Inline(b"blurred")
+
+
+def test_a_hard_link_that_went_after_a_file_comes_back_with_it(alice: Catalog) -> None:
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=b"/photos/link", same_file=b"/photos/2026/empty"), "")
+    with pytest.raises(Conflict, match="one file"):
+        move(alice, b"/photos/link", b"/photos/2026/empty")
+    before = names_and_sizes(alice)
+    remove(alice, b"/photos/2026/summer/bad.jpg")
+    remove(alice, b"/photos/link")
+    bring_back(alice, b"/photos")
+    assert names_and_sizes(alice).keys() == before.keys()
+
+
+@pytest.mark.parametrize(("path", "kind"), [(b"/photos/2026", stat.S_IFDIR), (b"/photos/2026/summer/one.jpg", 0)])
+def test_an_empty_successor_hides_nothing_in_the_trash(alice: Catalog, path: bytes, kind: int) -> None:
+    remove(alice, path)
+    put(alice, path, b"", mode=kind | 0o755)
+    remove(alice, path)
+    assert [item.path for item in list_removed(alice.writer, b"/", "")] == [path]
+    bring_back(alice, path)
+    assert content_at(alice, b"/photos/2026/summer/one.jpg") == Inline(b"one")

@@ -1,7 +1,8 @@
 """The tree of DataStores as it was at an earlier time, as far as contents are kept.
 
 What is there now, without what came later; with what was removed since, and each file with the content that it had.
-Files and folders that were renamed since stand under their present names: names are not kept, contents are.
+Files and folders that were renamed since stand under their present names: names are not kept, contents are. So a
+folder that was made later shows if something of that time was moved into it.
 
 A time becomes a place in the feed by the entries' wall times, which one clock wrote, the owner's. Of entries that a
 snapshot stands for, the times of the changes they made say it.
@@ -27,7 +28,14 @@ from collective.wire import feed_pb2
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
 FILE_MODE = stat.S_IFREG | 0o644
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
+# The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
+AND_BELOW = (
+    "UNION SELECT inode FROM below CROSS JOIN links ON store = ?1 AND parent = n"
+    " UNION SELECT inode FROM below CROSS JOIN gone INDEXED BY gone_by_name ON store = ?1 AND parent = n"
+)
 KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
+_Row = tuple[feed_pb2.Content, int, int]  # (content, size, mtime)
+_FOLDER_ROW = feed_pb2.Content(removed=feed_pb2.InodeAttributes(mode=FOLDER_MODE)), 0, 0
 
 
 class PastTree:
@@ -93,6 +101,14 @@ class PastTree:
         except NotFound:
             return {}
 
+    def as_removed(self, store: DataStore, number: int, change: int) -> tuple[Node, feed_pb2.Content | None] | None:
+        """An inode as `change` removed it, whatever this tree's time, and a file's content; None: it is not kept."""
+        then = self._row_then(store, number, change - 1)
+        if then is None and not held_names(self._reader, store, number):
+            return None
+        node = self._removed_node(store, number, then or _FOLDER_ROW)
+        return node, then and content_in(store.feed_id, then[0]).to_content()
+
     # ------------------------------------------------------------ one folder
 
     def _store_of(self, ino: int) -> DataStore | None:
@@ -119,12 +135,15 @@ class PastTree:
         """What had the names from `low` to `high` in a folder; `standing` is what has them now, and perhaps more."""
         last, place = self._last_change(store), (store.store_number, folder, low, high)
         found = self._standing(store, folder, {name: node for name, node in standing.items() if name <= high}, last)
-        query = f"SELECT name, inode {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
+        query = f"SELECT name, inode, change {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
         rows = self._reader.database.rows(query, *place, last)
-        for name, number in rows:  # of several under one name the one that went first stood there
-            node = self._removed_since(store, number, last)
-            if node is not None:
-                found[name] = node
+        for name, number, change in rows:  # of several under one name the one that went first stood there
+            if then := self._row_then(store, number, last):
+                found[name] = self._removed_node(store, number, then)
+            elif name not in found and self._holds_earlier(store, number, last):
+                found[name] = self._removed_node(
+                    store, number, self._row_then(store, number, change - 1) or _FOLDER_ROW
+                )
         return found
 
     def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
@@ -144,7 +163,7 @@ class PastTree:
                     found[name] = node
             elif change is None:
                 continue  # only queued here
-            elif change <= last:
+            elif change <= last or (node.is_directory and self._holds_earlier(store, node.number, last)):
                 found[name] = node
             elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:
                 content, size, mtime_ns = then
@@ -156,13 +175,19 @@ class PastTree:
                 )
         return found
 
-    def _removed_since(self, store: DataStore, number: int, last: int) -> Node | None:
-        """A removed inode as it was; None when it was created later, or its content is not kept."""
-        then = self._row_then(store, number, last)
-        if then is None:
-            if self._is_known(store, number) or not held_names(self._reader, store, number):
-                return None
-            then = feed_pb2.Content(removed=feed_pb2.InodeAttributes(mode=FOLDER_MODE)), 0, 0
+    def _holds_earlier(self, store: DataStore, folder: int, last: int) -> bool:
+        """Whether something that existed then stands below a folder, or was removed from there."""
+        return self._reader.database.has(
+            f"WITH RECURSIVE below(n) AS (VALUES(?2) {AND_BELOW}) SELECT 1 FROM below WHERE n <> ?2 AND"
+            " (EXISTS (SELECT 1 FROM inodes WHERE store = ?1 AND number = n AND content_change <= ?3) OR EXISTS"
+            " (SELECT 1 FROM history WHERE store = ?1 AND inode = n AND change <= ?3 AND +replaced_change > ?3))"
+            " LIMIT 1",
+            store.store_number,
+            folder,
+            last,
+        )
+
+    def _removed_node(self, store: DataStore, number: int, then: _Row) -> Node:
         content, size, mtime_ns = then
         kept = content.removed if content.HasField("removed") else last_attributes(self._reader, store, number)
         mode = kept.mode if stat.S_IFMT(kept.mode) in KINDS and kept.mode <= 0xFFFF else FILE_MODE
@@ -184,11 +209,7 @@ class PastTree:
             hole_bytes=content.hole_bytes,
         )
 
-    def _is_known(self, store: DataStore, number: int) -> bool:
-        query = "SELECT 1 FROM history WHERE store = ? AND inode = ? LIMIT 1"
-        return self._reader.database.has(query, store.store_number, number)
-
-    def _row_then(self, store: DataStore, number: int, last: int) -> tuple[feed_pb2.Content, int, int] | None:
+    def _row_then(self, store: DataStore, number: int, last: int) -> _Row | None:
         """(content, size, mtime) that an inode had then; None: it had none, or it was given up."""
         row = self._reader.database.row(
             "SELECT content, size_bytes, mtime_ns FROM history"

@@ -76,6 +76,9 @@ def plan_move(plan: Planner, names: list[bytes], request: control_pb2.MovePath) 
     to_parent, to_name, replaced = plan.destination(to_names, names[-1])
     if replaced is not None and (replaced.is_directory or moved.is_directory):
         raise _taken(plan, replaced)
+    if replaced is not None and replaced.number == moved.number and (to_parent, to_name) != (parent, names[-1]):
+        # a rename would leave both names
+        raise Conflict("source and destination are one file", "remove the source with rm")
     plan.not_inside(moved, to_parent)
     rename = feed_pb2.Rename(
         inode=moved.number,

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import stat
 from array import array
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from shlex import quote
 from typing import Any, NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node
+from collective.catalog.models import DataStore, Node, folder_entries
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
-from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named
+from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named, last_attributes
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
@@ -27,12 +29,13 @@ from collective.catalog.requests.planner import (
     locate,
     shown_path,
 )
-from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names
-from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names, removed_links
+from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder, was_file
+from collective.catalog.tree.namespace import located
+from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
 from collective.core.spool import Spool
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 MAX_LISTED = 10_000
 
@@ -49,7 +52,6 @@ _IN_FOLDER = "g.inode IN (SELECT inode FROM gone WHERE store = ?1 AND parent = {
 # (name, inode, when, by whom, content, size, the inode that has the name now)
 _GoneRow = tuple[bytes, int, int, str, bytes | None, int, int | None]
 
-MAX_MOMENTS = 50  # at which a tree is looked at to bring back what went from it together
 MAX_AT_ONE_PATH = 100  # of what stood at one path one after the other, the newest
 
 
@@ -72,18 +74,16 @@ def list_removed(writer: FeedWriter, path: bytes, owner: str) -> list[control_pb
 
 def _removed_of(writer: FeedWriter, store: DataStore, shown: bytes, path: bytes) -> Iterator[control_pb2.RemovedItem]:
     seen: set[bytes] = set()
-    for folder, row in _missing(writer, store):
+    for folder, row in _missing(writer, store, path[len(shown) :].strip(b"/")):
         name, number, removed_ns, actor, stored, size, _ = row
         item = b"/".join(filter(None, [shown, folder, name]))
-        if item in seen:
-            continue
-        seen.add(item)
         directory = is_removed_folder(stored)
-        if not path_covers(path, item) or not (size or directory):
+        if item in seen or not path_covers(path, item) or not (size or directory):
             continue
         files, size_bytes = _below(writer, store, number)
         if not size_bytes:
             continue
+        seen.add(item)
         yield control_pb2.RemovedItem(
             path=item,
             removed_nanoseconds=removed_ns,
@@ -95,10 +95,11 @@ def _removed_of(writer: FeedWriter, store: DataStore, shown: bytes, path: bytes)
         )
 
 
-def _missing(writer: FeedWriter, store: DataStore) -> Iterator[tuple[bytes, _GoneRow]]:
+def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tuple[bytes, _GoneRow]]:
     """What stands no more at its path, with the path of its folder inside the DataStore.
 
-    A folder whose name another folder has now is not missing itself: what it held and the other one does not is.
+    A folder whose name another folder has now is not missing itself: what it held and the other one does not is. Of the
+    removed folders above the path `asked`, too, it is what they held.
     """
     folders: dict[int, bytes] = {}
     for parent, *row in _gone_rows(
@@ -109,14 +110,16 @@ def _missing(writer: FeedWriter, store: DataStore) -> Iterator[tuple[bytes, _Gon
         waiting = [(folders[parent], tuple(row))]
         while waiting:
             folder, item = waiting.pop()
-            name, gone, *_, standing = item
-            is_folder = standing is not None and stat.S_ISDIR(committed_mode(writer, store, standing) or 0)
-            if not (is_folder and held_names(writer.reader, store, gone)):
-                yield folder, item
-                continue
+            name, gone, _, _, stored, _, standing = item
             inside = b"/".join(filter(None, [folder, name]))
-            rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, standing)
-            waiting += [(inside, tuple(more)) for _, *more in reversed(rows)]
+            mode = (standing and committed_mode(writer, store, standing)) or 0
+            if asked.startswith(inside + b"/") or (stat.S_ISDIR(mode) and held_names(writer.reader, store, gone)):
+                rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, standing)
+                waiting += [(inside, tuple(more)) for _, *more in reversed(rows)]
+            elif (
+                not stat.S_ISLNK(mode) or was_file(stored) or is_removed_folder(stored)
+            ):  # else a link got a new target
+                yield folder, item
 
 
 def _gone_rows(
@@ -128,7 +131,7 @@ def _gone_rows(
         f"SELECT g.parent, g.name, g.inode, h.replaced_ns, h.actor, h.content, h.size_bytes, {standing}"
         f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition} AND ({standing} IS NULL"
         " OR EXISTS (SELECT 1 FROM gone i WHERE i.store = g.store AND i.parent = g.inode) OR EXISTS"
-        f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {standing} AND (n.mode & 61440) = 16384))"
+        f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {standing} AND (n.mode & 61440) <> 32768))"
         " ORDER BY g.change DESC LIMIT ?3",
         store.store_number,
         store.feed_id,
@@ -159,12 +162,12 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
 
 
 class _Removal(NamedTuple):
-    """`is_last`: nothing was removed under its name later. `filled`: the change that gave it its last content."""
+    """`is_save`: the next one of its name existed already, as when a program saves by renaming."""
 
-    is_last: bool
-    filled: int
     change: int
     at_ns: int
+    size_bytes: int
+    is_save: bool
 
 
 def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2.RestoreRemoved) -> Iterator[None]:
@@ -185,6 +188,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
             return
         raise
     place: list[bytes] | None = None
+    made: set[int] = set()
     for start in starts:  # the newest of which something is missing
         removals: Spool[_Removal] = Spool(plan.changes.folder)
         for some in _removals(writer, plan.store, start):
@@ -192,23 +196,25 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
             yield
         if not removals:
             continue
-        made: set[int] = set()
-        brought: PackedMap[int] = PackedMap()
-        first = _first_of_last_go(removals)
+        removals = Spool(removals.folder, (one for one in removals if not one.is_save)) or removals
+        first, planned = _first_of_last_go(removals), len(plan.changes)
         yield
-        for moment in _moments(removals, first.change):
-            past = PastTree(writer.reader, 0, store_id=plan.store.feed_id, last_change=moment)
-            try:
-                then = past.resolve(request.path, plan.store.owner if request.owner else None)
-            except NotFound:  # it stood there under another name of a folder above
-                continue
-            place = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
-            yield from _bring_tree(plan, past, then, place, made, brought)
-        if plan.changes:
-            going = first.change, max(removal.change for removal in removals)
+        going = first.change, max(removal.change for removal in removals)
+        restore = _Restore(plan, going, made, elsewhere=names != to_names)
+        if (top := restore.find(start)) is None:
+            continue
+        place = to_names if top[0].is_directory else plan.file_place(request.destination, to_names, names[-1])
+        yield from restore.bring_tree(top, place)
+        if len(plan.changes) > planned:
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
-            yield from bring_second_names(plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
-            return
+            yield from bring_second_names(plan, going, restore.brought, made, since_ns=since_ns, elsewhere=elsewhere)
+            if committed_mode(writer, plan.store, start) is not None:  # it may have lost hard links afterwards
+                yield from bring_names_alone(plan, names, to_names, request.destination, first.at_ns)
+                return
+            if any(removal.size_bytes for removal in removals):  # else the trash lists an earlier one at this path
+                return
+    if plan.changes:
+        return
     yield from bring_names_alone(plan, names, to_names, request.destination)
     if plan.changes:
         return
@@ -223,28 +229,101 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     )
 
 
-def _bring_tree(
-    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: PackedMap[int]
-) -> Iterator[None]:
-    """Make what a tree held and nothing stands for; `made`: the folders that the plan makes; `brought`: all that
-    it makes, and the folders that stand there, by the numbers that they had."""
-    with plan.writer.database.change():
-        parent = plan.restored_directory(names[:-1])
-        waiting = [(then, _bring(plan, past, then, parent, names[-1], made, brought) if names else ROOT_NUMBER)]
-    while waiting:
-        folder, number = waiting.pop()
-        after = b""
-        while number and folder.is_directory and (page := past.list(folder.ino, after, PAGE_NAMES)):
-            after = page[-1][0]
+_Kept = tuple[
+    Node, feed_pb2.Content | None
+]  # with its content; None: it still stands, and is linked unless it is a folder
+
+
+class _Restore:
+    """Plans the return of what was removed between two changes, each inode as it was when it went.
+
+    `made`: the folders that the plan makes. `brought`: all that it makes, and the folders that stand there, by the
+    numbers that they had. `elsewhere`: the files that stayed are copied too, as they were at the last removal.
+    """
+
+    def __init__(self, plan: Planner, changes: tuple[int, int], made: set[int], *, elsewhere: bool) -> None:
+        self._plan, self._changes, self._made, self._elsewhere = plan, changes, made, elsewhere
+        self._past = PastTree(plan.writer.reader, 0, store_id=plan.store.feed_id, last_change=changes[1] - 1)
+        self.brought: PackedMap[int] = PackedMap()
+        self._links: defaultdict[int, list[tuple[bytes, int, int]]] = defaultdict(list)  # as rows of `gone`, by folder
+
+    def find(self, number: int) -> _Kept | None:
+        """An inode as it was removed, or as it stands; None when it is not kept, or a queued change removes it."""
+        writer, store = self._plan.writer, self._plan.store
+        if committed_mode(writer, store, number) is None:
+            query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
+            return self._past.as_removed(store, number, writer.database.value(query, store.store_number, number) or 0)
+        try:
+            return self._plan.tree.get(located(store, number)), None
+        except NotFound:
+            return None
+
+    def bring_tree(self, top: _Kept, names: list[bytes]) -> Iterator[None]:
+        """Make what it held and nothing stands for, at a path."""
+        for links in removed_links(self._plan, self._changes):
+            for link, change in links:
+                self._links[link.parent].append((link.name, bounded(link.inode), change))
             yield
-            with plan.writer.database.change():
-                for name, child in page:
-                    if (inside := _bring(plan, past, child, number, name, made, brought)) and child.is_directory:
-                        waiting.append((child, inside))
+        with self._plan.writer.database.change():
+            parent = self._plan.restored_directory(names[:-1])
+            number = self._bring(top, parent, names[-1]) if names else ROOT_NUMBER
+        waiting = [(top[0], number)] if number and top[0].is_directory else []
+        seen: set[int] = set()
+        while waiting:
+            folder, number = waiting.pop()
+            if folder.number in seen:  # an owner that uses an inode number again can make a cycle
+                continue
+            seen.add(folder.number)
+            self.brought[folder.number] = number
+            held, folders = self._held(folder), []
+            while page := list(islice(held, PAGE_NAMES)):
+                yield
+                with self._plan.writer.database.change():
+                    for name, kept in page:
+                        if kept and (inside := self._bring(kept, number, name)) and kept[0].is_directory:
+                            folders.append((kept[0], inside))
+            waiting += reversed(folders)  # of two under one name the later fills the folder first
+
+    def _held(self, folder: Node) -> Iterator[tuple[bytes, _Kept | None]]:
+        """The folders in a folder, what was removed from it (the last first), and the files that are copied."""
+        store = self._plan.store
+        for name, node in folder_entries(self._plan.tree.list, folder.ino):
+            yield name, (node, None) if node.is_directory and node.store_id == store.feed_id else None
+        rows = self._plan.writer.database.rows(
+            "SELECT name, inode, change FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
+            " AND change >= ?",
+            store.store_number,
+            folder.number,
+            self._changes[0],
+        )
+        for name, number, _ in sorted(rows + self._links.pop(folder.number, []), key=lambda row: (row[0], -row[2])):
+            yield name, self.find(number)
+        for name, node in folder_entries(self._past.list, folder.ino) if self._elsewhere else ():
+            if not node.is_directory:
+                yield (
+                    name,
+                    (node, self._past.content(node).to_content() if stat.S_ISREG(node.mode) else feed_pb2.Content()),
+                )
+
+    def _bring(self, kept: _Kept, parent: int, name: bytes) -> int:
+        """Make it under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
+        plan, (node, content) = self._plan, kept
+        if (number := plan.made.get((parent, name))) is not None:
+            return number if number in self._made else 0
+        if (standing := plan.child(parent, name)) is not None:
+            return standing.number if standing.is_directory and standing.store_id == plan.store.feed_id else 0
+        if not node.is_directory and (content is None or node.number in self.brought):
+            plan.link(self.brought.get(node.number) or node.number, parent, name)
+            return 0
+        number = self.brought[node.number] = copy_node(plan, node, parent, name, content)
+        if node.is_directory:
+            self._made.add(number)
+        return number
 
 
 def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
-    """What stands at its path, then what stood there before, the newest first. Raises: NotFound, Conflict."""
+    """What stands at its path, then what stood there before, the newest first; empty files, which the trash does not
+    list, last. Raises: NotFound, Conflict."""
     writer, path = plan.writer, request.path
     found = [ROOT_NUMBER]
     for depth, name in enumerate(names, 1):
@@ -253,15 +332,25 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
             raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, request))
     standing = writer.reader.tree.find(path, request.owner or None)
     if standing is None or standing.number != found[0] or standing.is_directory:
-        return found
-    folders = [number for number in found if held_names(writer.reader, plan.store, number)]
-    if not folders:
+        return sorted(found, key=lambda number: _was_empty_file(plan, number))
+    others = [
+        number
+        for number in found
+        if held_names(writer.reader, plan.store, number)
+        or (not stat.S_ISREG(standing.mode) and stat.S_ISREG(last_attributes(writer.reader, plan.store, number).mode))
+    ]
+    if not others:
         raise Conflict(
             f"{shown_path(path)} is there",
             f"its earlier versions: collective versions {quote(shown_path(path, request.owner))};"
             " to bring one back: collective restore",
         )
-    return folders
+    return others
+
+
+def _was_empty_file(plan: Planner, number: int) -> bool:
+    query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed AND NOT size_bytes"
+    return any(map(was_file, plan.writer.database.column(query, plan.store.store_number, number)))
 
 
 def _where_else(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
@@ -308,7 +397,9 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
         """(inode when something was removed from inside it, else 0; its removal)."""
         rows = writer.database.rows(
             "SELECT g.inode * EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = g.inode),"
-            " g.change = max(g.change) OVER (PARTITION BY g.name), h.change, g.change, h.replaced_ns"
+            " g.change, h.replaced_ns, h.size_bytes, g.change > lead(h.change, 1, (SELECT n.content_change FROM links l"
+            " CROSS JOIN inodes n ON n.store = ?1 AND n.number = l.inode WHERE l.store = ?1 AND l.parent = g.parent"
+            " AND l.name = g.name AND (n.mode & 61440) = 32768)) OVER (PARTITION BY g.name ORDER BY g.change)"
             f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition}",
             store.store_number,
             store.feed_id,
@@ -337,40 +428,3 @@ def _first_of_last_go(removals: Sequence[_Removal]) -> _Removal:
             break
         first = place
     return removals[first]
-
-
-def _moments(removals: Spool[_Removal], first: int) -> Iterator[int]:
-    """The changes after which the tree held what went from the change `first` on, with last contents; newest first.
-
-    Mostly one, before the first removal. More when files were made between removals. What had another's name before it,
-    as when a program saves by renaming, is an earlier version, and does not count.
-    """
-    left = Spool(removals.folder, (removal for removal in removals if removal.is_last and removal.change >= first))
-    for _ in range(MAX_MOMENTS):
-        newest = max(removal.filled for removal in left)
-        moment = min(removal.change for removal in left if removal.change > newest) - 1
-        yield moment
-        left = Spool(left.folder, (removal for removal in left if not removal.filled <= moment < removal.change))
-        if not left:
-            return
-    yield first - 1
-
-
-def _bring(
-    plan: Planner, past: PastTree, node: Node, parent: int, name: bytes, made: set[int], brought: PackedMap[int]
-) -> int:
-    """Make what stood under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
-    number = plan.made.get((parent, name))
-    is_folder = number in made
-    if number is None and (standing := plan.child(parent, name)) is not None:
-        number, is_folder = standing.number, standing.is_directory and standing.store_id == plan.store.feed_id
-    if number is not None:
-        if not (is_folder and node.is_directory):
-            return 0
-        brought[node.number] = number
-        return number
-    content = past.content(node).to_content() if stat.S_ISREG(node.mode) else None
-    number = brought[node.number] = copy_node(plan, node, parent, name, content)
-    if node.is_directory:
-        made.add(number)
-    return number

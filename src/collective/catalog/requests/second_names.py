@@ -12,7 +12,7 @@ from collective.catalog.entries.entry import parse_entry
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
 from collective.wire import feed_pb2
 
@@ -20,6 +20,21 @@ PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not remo
 
 ENTRIES_BEFORE = 16  # the removal of a name that was not a file's last is noted nowhere else: it may be the first
 _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
+
+
+def removed_links(plan: Planner, changes: tuple[int, int]) -> Iterator[list[tuple[feed_pb2.Unlink, int]]]:
+    """The names that were removed between two changes and were not a file's last, each with its change; by entry."""
+    first, last = (change // CHANGES_PER_SEQ for change in changes)
+    query = "SELECT change FROM gone WHERE store = ? AND inode IN ({})"
+    for seq, operations in _entries_back(plan, first, last):
+        names = {
+            change: operation.unlink
+            for change, operation in enumerate(operations, seq * CHANGES_PER_SEQ)
+            if operation.HasField("unlink") and change >= changes[0]
+        }
+        inodes = [bounded(name.inode) for name in names.values()]
+        lasts = {change for (change,) in plan.writer.database.rows_in(query, plan.store.store_number, ids=inodes)}
+        yield [(name, change) for change, name in names.items() if change not in lasts]
 
 
 def bring_second_names(
@@ -44,12 +59,10 @@ def bring_second_names(
     while seq and any(_is_lost(plan, one, brought, since_ns) for one in _operations(plan, seq) or []):
         seq = max(0, seq - ENTRIES_BEFORE)  # many such names went before the first file that had no other
         yield
-    next_entry = f"SELECT min(e.seq) {_ENTRIES} AND e.seq > ?"
-    while seq < last and (seq := plan.writer.database.value(next_entry, plan.store.feed_id, seq) or 0):
-        operations = _operations(plan, seq) or []
+    for _, operations in _entries_back(plan, seq + 1, last):
         yield
         with plan.writer.database.change():
-            for operation in operations:
+            for operation in reversed(operations):  # of several files that had a name, the last gets it
                 name = operation.unlink
                 number = brought.get(name.inode) if operation.HasField("unlink") else None
                 if number is None and _is_lost(plan, operation, brought, since_ns):
@@ -61,9 +74,12 @@ def bring_second_names(
                     plan.link(number, parent, name.name)
 
 
-def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes], destination: bytes) -> Iterator[None]:
+def bring_names_alone(
+    plan: Planner, names: list[bytes], to_names: list[bytes], destination: bytes, since_ns: int = 0
+) -> Iterator[None]:
     """Link files that have other names still: under the name at a path, restored to `destination` (its names are
-    `to_names`), or under those that went last from inside the folder that stands there. An entry at each step."""
+    `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
+    at each step."""
     try:
         parent = plan.directory(names[:-1], make=False)
         standing = plan.number_at(names) if names else ROOT_NUMBER
@@ -74,7 +90,7 @@ def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes], 
         if found := (yield from _removed_names(plan, {parent}, names[-1])):
             to_names = plan.file_place(destination, to_names, names[-1])
     elif standing is not None and names == to_names:
-        found = yield from _removed_names(plan, _folders_in(plan, standing))
+        found = yield from _removed_names(plan, _folders_in(plan, standing), since_ns=since_ns)
     with plan.writer.database.change():
         for name in found:
             parent, free = name.parent, name.name
@@ -85,7 +101,7 @@ def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes], 
 
 
 def _removed_names(
-    plan: Planner, folders: Set[int], wanted: bytes | None = None
+    plan: Planner, folders: Set[int], wanted: bytes | None = None, since_ns: int = 0
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
     """Names that went last from `folders`, of files that have others still, the newest first; or the `wanted` one.
 
@@ -94,10 +110,11 @@ def _removed_names(
     found: list[feed_pb2.Unlink] = []
     last_ns = 0
     seq = plan.writer.database.value(f"SELECT max(e.seq) {_ENTRIES}", plan.store.feed_id) or 0
-    while seq and (operations := _operations(plan, seq)) is not None:
-        seq -= 1
+    for _, operations in _entries_back(plan, 1, seq):
         yield
         for operation in reversed(operations):
+            if 0 < operation.time_nanoseconds < since_ns:
+                return found
             name = operation.unlink
             if not operation.HasField("unlink") or name.parent not in folders or wanted not in (None, name.name):
                 continue
@@ -143,6 +160,14 @@ def _is_file(plan: Planner, number: int) -> bool:
 def _is_free(plan: Planner, parent: int, name: bytes) -> bool:
     """Whether a folder is there, and nothing of that name in it."""
     return committed_mode(plan.writer, plan.store, parent) is not None and plan.child(parent, name) is None
+
+
+def _entries_back(plan: Planner, first: int, last: int) -> Iterator[tuple[int, list[feed_pb2.TreeOperation]]]:
+    """(seq, operations) of the entries from `last` down to `first`, as far as they are here."""
+    for seq in range(last, first - 1, -1):
+        if (operations := _operations(plan, seq)) is None:
+            return
+        yield seq, operations
 
 
 def _operations(plan: Planner, seq: int) -> list[feed_pb2.TreeOperation] | None:

@@ -8,40 +8,41 @@ time. A version is numbered by the place of its change in the DataStore's feed.
 from __future__ import annotations
 
 import stat
+from operator import itemgetter
 from shlex import quote
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
+from collective.catalog.tree.inode_tables import was_file
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
 
 def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[control_pb2.FileVersion]:
-    """Newest first, the current one at the top. Raises: NotFound when nothing ever stood there."""
+    """The current one, then those that ended last. Raises: NotFound when nothing ever stood there."""
     store, names = locate(writer, path, owner)
     node = writer.reader.tree.find(path, owner or None)
     found = [_current(writer, store, node)] if node is not None and stat.S_ISREG(node.mode) else []
-    for inode in _inodes_at(writer, store, names, node):
-        rows = writer.database.rows(
-            "SELECT change, size_bytes, mtime_ns, replaced_ns, actor, removed, CASE WHEN removed THEN content END"
-            " FROM history WHERE store = ? AND inode = ?",
-            store.store_number,
-            inode,
+    query = (
+        "SELECT replaced_change, change, size_bytes, mtime_ns, replaced_ns, actor, removed,"
+        " CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode IN ({})"
+    )
+    rows = writer.database.rows_in(query, store.store_number, ids=_inodes_at(writer, store, names, node))
+    found += [
+        control_pb2.FileVersion(
+            seq=change,
+            size_bytes=size,
+            mtime_nanoseconds=mtime,
+            replaced_nanoseconds=replaced,
+            actor=actor,
+            removed=bool(removed),
         )
-        found += [
-            control_pb2.FileVersion(
-                seq=change,
-                size_bytes=size,
-                mtime_nanoseconds=mtime,
-                replaced_nanoseconds=replaced,
-                actor=actor,
-                removed=bool(removed),
-            )
-            for change, size, mtime, replaced, actor, removed, content in rows
-            if _was_file(content)
-        ]
+        # by their end: a file that was renamed to the path may be older than the one that it replaced
+        for _, change, size, mtime, replaced, actor, removed, content in sorted(rows, key=itemgetter(0), reverse=True)
+        if was_file(content)
+    ]
     if not found:
         for inode in _inodes_at(writer, store, names, node):
             check_removal_sent(writer, store, inode, path, owner)
@@ -50,12 +51,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
             f"no file ever stood at {shown}",
             f"a removed folder comes back with: collective trash restore {quote(shown)}",
         )
-    return sorted(found, key=lambda version: (version.current, version.seq), reverse=True)
-
-
-def _was_file(content: bytes | None) -> bool:
-    """Whether what had that content was no folder and no link."""
-    return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
+    return found
 
 
 def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.FileVersion:

@@ -12,12 +12,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from collective.catalog.entries.entry import MAX_SEQ
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import LIVE
 from collective.catalog.models import DataStore
-from collective.catalog.queries.past_tree import inodes_at
+from collective.catalog.queries.past_tree import AND_BELOW, inodes_at
 from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
@@ -27,11 +28,13 @@ from collective.catalog.tree.inode_tables import (
     ENDED_UP_TO,
     count_files,
     is_removed_folder,
+    was_file,
 )
 from collective.wire import feed_pb2
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
 SCANNED_AT_ONCE = 4096
+MAX_NAMES_COMPARED = 16  # of a file with hard links: each takes two queries for each content
 ALL_OF_THEM = -1  # instead of an age: whatever ended, up to now
 
 Ended = tuple[int, int]  # (inode, the last change by which contents of it ended that go)
@@ -121,37 +124,33 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
     """Whether a content is one of the newest earlier ones of the file that stands at its place. Programs that save by
     writing beside and renaming over make a new inode each time: the place counts, not the inode."""
     places = writer.database.rows(
-        "SELECT parent, name FROM links WHERE store = ?1 AND inode = ?2"
-        " UNION SELECT g.parent, g.name FROM gone g JOIN links l ON l.store = g.store AND l.parent = g.parent"
-        " AND l.name = g.name WHERE g.store = ?1 AND g.inode = ?2 LIMIT 1",
+        "SELECT parent, name FROM links WHERE store = ?1 AND inode = ?2 UNION ALL SELECT parent, name FROM gone g"
+        " CROSS JOIN links l USING (store, parent, name) CROSS JOIN inodes n ON n.store = ?1 AND n.number = l.inode"
+        " WHERE g.store = ?1 AND g.inode = ?2 AND (n.mode & 61440) = 32768 LIMIT ?3",
         tree,
         inode,
+        MAX_NAMES_COMPARED,
     )
-    if not places:
-        return False  # nothing stands there
     later = (
-        "CROSS JOIN history h USING (store, inode) WHERE store = ?1 AND parent = ?3 AND name = ?4"
-        " AND +replaced_change > ?2"
+        "SELECT CASE WHEN removed THEN content END FROM {} CROSS JOIN history USING (store, inode)"
+        " WHERE store = ?1 AND parent = ?3 AND name = ?4 AND +replaced_change > ?2"
     )
-    row = writer.database.row(
-        # the newest inodes first: `gone` also has all whose contents were given up
-        f"SELECT count(*) FROM (SELECT DISTINCT * FROM (SELECT inode, h.change FROM links {later} UNION ALL"
-        f" SELECT * FROM (SELECT inode, h.change FROM gone {later} ORDER BY inode DESC LIMIT ?5)) LIMIT ?5)",
-        tree,
-        change,
-        *places[0],
-        newest,
-    )
-    return row is not None and row[0] < newest
+    # the newest inodes first: `gone` also has all whose contents were given up
+    queries = later.format("links"), later.format("gone INDEXED BY gone_by_name") + " ORDER BY inode DESC"
+    for place in places:
+        left = newest
+        for query in queries:
+            with writer.database.each(query, tree, change, *place) as rows:
+                left -= sum(islice((1 for (content,) in rows if was_file(content)), left))
+        if left:
+            return True
+    return False
 
 
 def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:
     """Whatever stands or stood at a path of a DataStore (b"": its top) and below. Not for event loops."""
     return writer.database.column(
-        "WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2)"
-        " UNION SELECT inode FROM below CROSS JOIN links ON store = ?1 AND parent = n"
-        " UNION SELECT inode FROM below CROSS JOIN gone INDEXED BY gone_by_name ON store = ?1 AND parent = n)"
-        " SELECT n FROM below",
+        f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT n FROM below",
         store.store_number,
         json.dumps(sorted(inodes_at(writer.reader, store, filter(None, path.split(b"/"))))),
     )

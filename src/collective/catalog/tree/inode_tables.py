@@ -36,6 +36,11 @@ def is_removed_folder(content: bytes | None) -> bool:
     return stat.S_ISDIR(feed_pb2.Content.FromString(content or b"").removed.mode)
 
 
+def was_file(content: bytes | None) -> bool:
+    """Whether a `history.content` is of no folder and no link."""
+    return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
+
+
 def count_files(groups: Sequence[tuple[Any, ...]]) -> tuple[int, int]:
     """(files, bytes) of groups (`COUNTED_BY`, rows, bytes), without folders."""
     files = sum(rows for content, rows, _ in groups if not is_removed_folder(content))
