@@ -168,7 +168,7 @@ async def test_an_absent_name_is_known_only_under_the_lease(leases: Leases, cloc
     assert not leases.knows_absent(KEY, b"b")
     leases.added(KEY, b"a")
     assert not leases.knows_absent(KEY, b"a")
-    leases.removed(KEY, b"a")
+    leases.found_absent(KEY, b"a")
     assert leases.knows_absent(KEY, b"a")
     clock.now = 100.0
     assert not leases.knows_absent(KEY, b"a"), "not after the lease"

@@ -1879,6 +1879,23 @@ async def test_a_link_is_counted_if_a_save_is_cancelled_while_it_waits(
     assert (await linking).link_count == 2
 
 
+async def test_removing_a_waiting_save_shows_another_mounts_file_of_that_name(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    mount, other = await home.mount(), await home.mount()
+    async with held_uploads(mount):
+        await create(mount, top(mount), b"tmp", LOG)
+        await mount.files.rename((top(mount), b"tmp"), (top(mount), b"text"), 0)
+        others = await create(other, top(other), b"text")
+        await mount.files.unlink(top(mount), b"text")
+        mount.writing.write_back.drop_removed()
+    await mount.settled()
+    assert mount.files.lookup(top(mount), b"text").ino == others.ino
+
+
 async def test_a_folder_that_is_sent_after_a_recall_shows_what_others_put_there(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -185,12 +185,11 @@ class Leases:
                 held.names.add(name)
 
     def removed(self, key: DirectoryKey, name: bytes) -> None:
-        """This mount took a name away."""
+        """This mount took a name away. The catalogue may still have it: for a file that another mount made before
+        this lease, while the removed one waited for its upload."""
         held = self._held.get(key)
         if held is not None and held.names is not None:
             held.names.discard(name)
-        else:
-            self.found_absent(key, name)
 
     def found_absent(self, key: DirectoryKey, name: bytes) -> None:
         """The catalogue says so, and the lease keeps it true."""
