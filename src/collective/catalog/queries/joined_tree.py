@@ -306,10 +306,10 @@ class JoinedTree:
         return bool(work)
 
     def _is_outdated(self, counters: Counters) -> bool:
-        """Whether a DataStore with rows came to be shown, or a refused file may have lost its place."""
+        """Whether a DataStore with rows came to be shown, or its refused changes have to be laid on anew."""
         known = self._reader.stores_at(counters.joined)
         return any(
-            queued is None or queued.is_outdated(store)
+            queued is None or queued.is_outdated(store, is_long=self.holds_long_queue)
             for feed_id, queued in self._stores.items()
             if _is_shown(store := known.get(feed_id))
         )

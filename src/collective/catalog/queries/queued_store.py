@@ -98,18 +98,20 @@ class QueuedStore:
                     return
         self._has_skipped |= not refused and operation.WhichOneof("change") in ("create", "set_content")
 
-    def is_outdated(self, store: DataStore) -> bool:
-        """Whether a refused file may have lost its place, so that the queue has to be laid on anew. Not while changes
-        wait: a long queue is laid on anew once, at its end."""
+    def is_outdated(self, store: DataStore, *, is_long: bool) -> bool:
+        """Whether the queue has to be laid on anew: refused changes stay for long, and their overrides hide what later
+        entries do to the same names and inodes. A queue that `is_long` takes seconds, so only if a refused file may
+        have lost its place. Not while changes wait: it is laid on anew once, at its end."""
         if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
             return True
         database = self._reader.database
         in_state = "SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1"
         if not database.has(in_state, store.feed_id, "refused") or database.has(in_state, store.feed_id, "waiting"):
             return False
-        first_change = (self._checked_seq + 1) * CHANGES_PER_SEQ
-        self._checked_seq = self._reader.head(store.feed_id).seq
-        removed = database.column(_REMOVED_SINCE, store.store_number, first_change)
+        before, self._checked_seq = self._checked_seq, self._reader.head(store.feed_id).seq
+        if not is_long:
+            return self._has_skipped or before != self._checked_seq
+        removed = database.column(_REMOVED_SINCE, store.store_number, (before + 1) * CHANGES_PER_SEQ)
         return self._has_skipped or any(self._overlay.overrides(located(store, inode)) for inode in removed)
 
     def _recreate(self, operation: feed_pb2.TreeOperation) -> None:
