@@ -348,6 +348,9 @@ def test_rights_are_judged_where_it_is_committed(bench: Bench) -> None:
         bench.remove(1, b"hers", number, writer=carol),
         bench.move(number, (1, b"hers"), (1, b"away"), writer=carol),
         bench.move(own.create.inode, (1, b"own"), (1, b"hers"), writer=carol, replaced_inode=number),
+        writer=carol,
+    )
+    outcomes += bench.commit(
         bench.move(own.create.inode, (1, b"own"), (1, b"mine"), writer=carol),
         bench.remove(1, b"mine", own.create.inode, writer=carol),
         writer=carol,

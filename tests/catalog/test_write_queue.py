@@ -86,7 +86,7 @@ class Away:
             compare_and_set=False,
         )
         if not lose_answer:
-            outbox.note_outcomes(self.bob.writer, [row.number for row in batch], outcomes)
+            outbox.note_outcomes(self.bob.writer, [row.number for row in batch], outcomes, now=0.0)
         return [submit_pb2.Outcome.Name(outcome.outcome) for outcome in outcomes]
 
     def read(self, path: bytes, reader: Reader | None = None) -> bytes:
@@ -460,7 +460,9 @@ def test_the_limit_of_the_queue_counts_only_what_is_in_it(away: Away, monkeypatc
 def test_a_change_may_leave_the_queue_at_any_place(away: Away, places: list[int]) -> None:
     numbers = queue_files(away, 100)
     before, going = tree_of(away.bob), [numbers[place] for place in places]
-    outbox.note_outcomes(away.bob.writer, going, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)] * len(going))
+    outbox.note_outcomes(
+        away.bob.writer, going, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)] * len(going), now=0.0
+    )
     refused = {row.path for row in outbox.pending(away.bob.writer) if row.state == "refused"}
     assert outbox.discard(away.bob.writer, going) == len(refused) == len(places)
     assert tree_of(away.bob).keys() == before.keys() - refused
@@ -541,7 +543,7 @@ def test_a_refused_file_is_listed_where_the_whole_queue_leaves_it(away: Away, mo
     monkeypatch.setattr(outbox, "PENDING_LOOKAHEAD", 0)
     _, file = away.put(b"/media/old/file", b"his")
     away.ask(control_pb2.MovePath(source=b"/media/old", destination=b"/media/new"))
-    outbox.note_outcomes(away.bob.writer, [file], [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)])
+    outbox.note_outcomes(away.bob.writer, [file], [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)], now=0.0)
     assert outbox.pending(away.bob.writer, 1)[-1].path == b"/media/new/file"
 
 
@@ -665,7 +667,9 @@ async def test_a_drained_queue_is_freed(away: Away, long_queues: None, process: 
 def test_a_saved_file_does_not_have_all_refused_changes_laid_on_again(away: Away, long_queues: None) -> None:
     for name in (b"a", b"b", b"c"):
         numbers = away.put(b"/media/" + name, b"refused")
-        outbox.note_outcomes(away.bob.writer, numbers, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)])
+        outbox.note_outcomes(
+            away.bob.writer, numbers, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)], now=0.0
+        )
     tree = joined_tree.JoinedTree(away.bob.reader)
     away.put(b"/media/new", b"his")
     tree.resolve(b"/media/new")

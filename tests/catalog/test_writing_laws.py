@@ -176,7 +176,7 @@ def test_no_acknowledged_content_is_ever_lost(seed: int) -> None:
             batch = outbox.queued_batch(bob.writer, store.feed_id, rng.randint(1, 5))
             outcomes = commit(bob.own_domain, [row.change for row in batch])
             if rng.random() < 0.7:  # else the answer is lost and all is sent again
-                outbox.note_outcomes(bob.writer, [row.number for row in batch], outcomes)
+                outbox.note_outcomes(bob.writer, [row.number for row in batch], outcomes, now=0.0)
 
         for _ in range(rng.randint(5, 40)):
             match rng.randrange(6):

@@ -298,8 +298,8 @@ def _sent_twice_is_applied_twice(patch: pytest.MonkeyPatch) -> None:
 def _refused_work_is_dropped(patch: pytest.MonkeyPatch) -> None:
     original = staging_rows.note_outcomes
 
-    def note_outcomes(writer: Any, numbers: Sequence[int], outcomes: Any) -> None:
-        original(writer, numbers, outcomes)
+    def note_outcomes(writer: Any, numbers: Sequence[int], outcomes: Any, now: float) -> None:
+        original(writer, numbers, outcomes, now=now)
         with writer.database.change() as connection:
             connection.execute("DELETE FROM staged WHERE state = 'refused'")
 
@@ -310,8 +310,8 @@ def _an_answer_ends_the_staging(patch: pytest.MonkeyPatch) -> None:
     """The row goes when the owner says that it is done, not when its entry came back."""
     original = staging_rows.note_outcomes
 
-    def note_outcomes(writer: Any, numbers: Sequence[int], outcomes: Any) -> None:
-        original(writer, numbers, outcomes)
+    def note_outcomes(writer: Any, numbers: Sequence[int], outcomes: Any, now: float) -> None:
+        original(writer, numbers, outcomes, now=now)
         with writer.database.change() as connection:
             connection.execute("DELETE FROM staged WHERE state = 'done'")
         staging_rows._note_queued(writer)

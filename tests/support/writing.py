@@ -26,6 +26,7 @@ from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import feed_pb2, submit_pb2
 
 FILE, FOLDER = 0o100644, 0o040755
+REFUSAL = submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason="no right")
 SYSTEM = SystemClock()
 
 

@@ -8,7 +8,7 @@ import sqlite3
 from typing import Any
 
 import pytest
-from support.writing import FOLDER, SYSTEM, World, WritingMember
+from support.writing import FOLDER, REFUSAL, SYSTEM, World, WritingMember
 
 from collective.catalog import DataStore, datastores
 from collective.catalog.commit import inode_numbers, outbox
@@ -321,7 +321,7 @@ async def test_a_refused_change_hides_nothing(
     """Its name was promised, and it stays at this home for good: under a name of its own."""
     lock = await bob.make(media.feed_id, b"lock")
     lock.promised = True
-    keep_refused(bob.catalog.writer, media.feed_id, [(lock, "no right")], now=SYSTEM.wall())
+    keep_refused(bob.catalog.writer, media.feed_id, [(lock, REFUSAL)], now=SYSTEM.wall())
     assert (
         bob.catalog.reader.tree.lookup(bob.catalog.reader.tree.resolve(b"/media").ino, b"lock").number == outdated.inode
     )
@@ -482,7 +482,7 @@ async def test_a_discarded_content_is_not_shown_below_a_later_change(media: Data
     made = await bob.make(media.feed_id, b"text", b"old")
     await bob.submit.submit(media.feed_id, [made], compare_and_set=True)
     writer, number = bob.catalog.writer, made.operation.create.inode
-    keep_refused(writer, media.feed_id, [(bob.change(set_content=feed_pb2.SetContent(inode=number)), "no")], now=0.0)
+    keep_refused(writer, media.feed_id, [(bob.change(set_content=feed_pb2.SetContent(inode=number)), REFUSAL)], now=0.0)
     outbox.enqueue(writer, media.feed_id, [bob.change(set_attributes=feed_pb2.SetAttributes(inode=number))], now=0.0)
     assert writer.reader.tree.resolve(b"/media/text").size_bytes == 0
     outbox.discard(writer, [change.number for change in outbox.pending(writer)])
@@ -493,11 +493,11 @@ async def test_a_long_queue_hides_no_refused_change(media: DataStore, bob: Writi
     """`pending` lists it, and the report counts all."""
     *waiting, last = (bob.change(set_attributes=feed_pb2.SetAttributes(inode=1)) for _ in range(1002))
     outbox.enqueue(bob.catalog.writer, media.feed_id, waiting, now=0.0)
-    keep_refused(bob.catalog.writer, media.feed_id, [(last, "no")], now=0.0)
+    keep_refused(bob.catalog.writer, media.feed_id, [(last, REFUSAL)], now=0.0)
     assert outbox.pending(bob.catalog.writer)[-1].state == "refused"
     rows = ChangesReport(bob.catalog, []).pending()
     assert [(row["state"], row["changes"], row["reason"]) for row in rows] == [
-        ("refused", 1, "no"),
+        ("refused", 1, "no right"),
         ("waiting", 1001, ""),
     ]
 

@@ -6,12 +6,13 @@ import itertools
 
 import pytest
 from support.catalogs import commit_path, operation_id, put
-from support.writing import FOLDER, World, WritingMember
+from support.writing import FOLDER, REFUSAL, World, WritingMember
 
 from collective.catalog import DataStore, Inline, datastores
 from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.rights import revoke
+from collective.mount.writeback.flush import expect_content
 from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -142,7 +143,7 @@ async def test_a_refused_file_outlasts_its_folder(
         if step == "queue":
             outbox.enqueue(writer, media.feed_id, [file], now=0.0)
         elif step == "refuse":
-            outbox.keep_refused(writer, media.feed_id, [(file, "no")], now=0.0)
+            outbox.keep_refused(writer, media.feed_id, [(file, REFUSAL)], now=0.0)
         else:
             remove(alice, b"/media/a/b")
             members.flow()
@@ -157,11 +158,11 @@ async def test_a_refused_content_outlasts_its_file_unless_its_writer_removed_tha
     file = await bob.make(media.feed_id, b"text")
     assert await submit(bob, media, file, write(bob, file, b"more than the quota")) == ["APPLIED", "REFUSED"]
     assert bob.names(b"/media") == [b"text"]
-    member, unlink = (
+    member, removal = (
         members.members[remover],
         feed_pb2.Unlink(parent=1, name=b"text", inode=file.operation.create.inode),
     )
-    assert await submit(member, media, member.change(unlink=unlink)) == ["APPLIED"]
+    assert await submit(member, media, member.change(unlink=removal)) == ["APPLIED"]
     members.flow()
     assert conflict_files(bob, b"/media") == left
 
@@ -214,6 +215,72 @@ async def test_a_file_without_its_content_replaces_no_other(
     await submit(member, media, await member.make(media.feed_id, b"behind"))
     assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
     assert outbox.retry_refused(queue) == 0, "nor when that content was discarded"
-    outbox.keep_refused(queue, media.feed_id, [(edit, "no right"), (rename, "no right")], now=0)
+    outbox.keep_refused(queue, media.feed_id, [(edit, REFUSAL), (rename, REFUSAL)], now=0)
     assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
     assert outbox.retry_refused(queue) == 0, "whatever reason the owner gave"
+
+
+def unlink(member: WritingMember, file: Staged) -> Staged:
+    create = file.operation.create
+    change = member.change(unlink=feed_pb2.Unlink(parent=1, name=create.name, inode=create.inode))
+    expect_content(change.operation, create.inode, create.content)
+    return change
+
+
+async def refuse(alice: WritingMember, bob: WritingMember, store: DataStore, change: Staged) -> None:
+    revoke(alice.catalog.writer, b"/media", [feed_pb2.WRITE], BOB, now=0.0)
+    assert await submit(bob, store, change) == ["REFUSED"]
+    datastores.grant(alice.catalog.writer, b"/media", [feed_pb2.WRITE], BOB)
+
+
+@pytest.mark.parametrize("together", [True, False])
+async def test_the_original_of_a_refused_copy_stays_until_it_is_removed_again(
+    media: DataStore, bob: WritingMember, together: bool
+) -> None:
+    original, copy = [await bob.make(media.feed_id, name, b"8 bytes.") for name in (b"original", b"copy")]
+    await submit(bob, media, original, other := await bob.make(media.feed_id, b"other", b"1"))
+    unrelated = unlink(bob, other)
+    for batch in [[copy, unlink(bob, original)]] if together else [[copy], [unlink(bob, original)]]:
+        assert set(await submit(bob, media, *batch)) == {"REFUSED"}
+    assert await submit(bob, media, unrelated, unlink(bob, original)) == ["APPLIED", "APPLIED"]
+
+
+async def test_a_file_whose_link_is_refused_keeps_its_name(
+    media: DataStore, alice: WritingMember, bob: WritingMember
+) -> None:
+    await submit(bob, media, file := await bob.make(media.feed_id, b"old", b"text"))
+    link = feed_pb2.Link(inode=file.operation.create.inode, parent=1, name=b"new")
+    await refuse(alice, bob, media, bob.change(link=link))
+    await submit(bob, media, unlink(bob, file))
+    await bob.submit.submit(media.feed_id, [unlink(bob, file)], compare_and_set=True)
+    assert alice.names(b"/media") == [b"old"]
+    outbox.discard(bob.catalog.writer, [outbox.pending(bob.catalog.writer)[0].number])
+    assert not outbox.pending(bob.catalog.writer)
+
+
+async def test_only_a_removal_that_a_retry_can_make_blocks_its_name(
+    media: DataStore, alice: WritingMember, bob: WritingMember
+) -> None:
+    files = [await bob.make(media.feed_id, name) for name in (b"a", b"b", b"a", b"b")]
+    await submit(bob, media, *files[:2])
+    await refuse(alice, bob, media, unlink(bob, files[0]))
+    remove(alice, b"/media/b")
+    assert await submit(bob, media, unlink(bob, files[1]), *files[2:]) == ["REFUSED", "REFUSED", "APPLIED"]
+
+
+async def test_a_waiting_removal_makes_no_refused_change_needless(media: DataStore, bob: WritingMember) -> None:
+    await submit(bob, media, file := await bob.make(media.feed_id, b"text"))
+    chmod = bob.change(set_attributes=feed_pb2.SetAttributes(inode=file.operation.create.inode, mode=0o600))
+    outbox.keep_refused(bob.catalog.writer, media.feed_id, [(chmod, REFUSAL)], now=0.0)
+    outbox.enqueue(bob.catalog.writer, media.feed_id, [unlink(bob, file)], now=0.0)
+    assert not outbox.needless_changes(bob.catalog.writer, bob.catalog.reader.store(media.feed_id))
+
+
+async def test_a_refused_file_hides_no_later_one_of_its_name(
+    members: World, media: DataStore, alice: WritingMember, bob: WritingMember
+) -> None:
+    await submit(bob, media, await bob.make(media.feed_id, b"text", b"more than the quota"))
+    assert bob.names(b"/media") == [b"text"]
+    put(alice.catalog, b"/media/text", b"hers")
+    members.flow()
+    assert [read(bob, b"/media/" + name) for name in bob.names(b"/media")] == [b"hers", b"more than the quota"]

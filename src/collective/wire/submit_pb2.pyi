@@ -68,6 +68,7 @@ class StagedOperation(_message.Message):
     KEY_PAGES_FIELD_NUMBER: _builtins.int
     PROMISED_FIELD_NUMBER: _builtins.int
     CONTENT_DISCARDED_FIELD_NUMBER: _builtins.int
+    REFUSED_NANOSECONDS_FIELD_NUMBER: _builtins.int
     promised: _builtins.bool
     """The owner keeps the name that it makes for it, or has committed it: what else the writer's home still shows there
     is gone. For that home alone.
@@ -76,6 +77,8 @@ class StagedOperation(_message.Message):
     """The mount cannot upload the content again, since its file was removed: the mount's coordinator takes the change
     although no node that answers has the chunks. For the writer's home alone.
     """
+    refused_nanoseconds: _builtins.int
+    """When the writer's home stored its refusal, since 1970; 0 if no later change depends on that. For that home alone."""
     @_builtins.property
     def operation(self) -> _feed_pb2.TreeOperation:
         """id, actor, expectations and time are the writer's"""
@@ -99,10 +102,11 @@ class StagedOperation(_message.Message):
         key_pages: _abc.Iterable[_builtins.bytes] | None = ...,
         promised: _builtins.bool = ...,
         content_discarded: _builtins.bool = ...,
+        refused_nanoseconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["layout", b"layout", "operation", b"operation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_discarded", b"content_discarded", "key_pages", b"key_pages", "layout", b"layout", "operation", b"operation", "pages", b"pages", "promised", b"promised"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_discarded", b"content_discarded", "key_pages", b"key_pages", "layout", b"layout", "operation", b"operation", "pages", b"pages", "promised", b"promised", "refused_nanoseconds", b"refused_nanoseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

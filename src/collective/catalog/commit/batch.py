@@ -18,6 +18,7 @@ from typing import Protocol
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, RelocatedChange
+from collective.catalog.commit.dependencies import BatchRefusals
 from collective.catalog.commit.inode_numbers import block_in_gap, leased_to, was_lost
 from collective.catalog.commit.outbox import keep_pages
 from collective.catalog.commit.preconditions import (
@@ -29,7 +30,6 @@ from collective.catalog.commit.preconditions import (
     find_reservation,
     numbers_of,
 )
-from collective.catalog.commit.refused_creates import NOT_WRITTEN, needed_inode, refused_with_create, replacing_inode
 from collective.catalog.commit.store_rules import Refusal, StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
@@ -164,8 +164,7 @@ class Batch:
         self._taken: dict[bytes, Change] = {}  # by id, as they go into the feed
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
-        self._not_created: dict[int, str] = {}  # inode of a refused create -> the reason
-        self._not_written: dict[int, str] = {}  # the same of a refused content
+        self._refusals = BatchRefusals()
 
     def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
@@ -184,14 +183,9 @@ class Batch:
                 outcome = self._done(operation, None)
             elif id_.random in absorbed and (position := committed_at(self._writer, id_)) is not None:
                 outcome = self._done(operation, self._resolver.recorded(id_))
-            elif (cause := self._not_written.get(replacing_inode(operation))) is not None:
-                outcome = refused_with_create(cause, NOT_WRITTEN)
             else:
                 outcome = self._take(one)
-            if outcome.outcome == submit_pb2.REFUSED and operation.set_content.inode:
-                self._not_written[operation.set_content.inode] = outcome.reason
-            if outcome.outcome == submit_pb2.REFUSED and operation.create.inode:
-                self._not_created[operation.create.inode] = outcome.reason
+            self._refusals.note(operation, outcome)
             outcomes.append(outcome)
         if submit_pb2.CONFLICT in [outcome.outcome for outcome in outcomes]:
             self._resolver.forget_old()
@@ -213,11 +207,13 @@ class Batch:
         operation = change.operation
         if self._domain != self._store.owner and not operation.actor:
             operation.actor = f"coord@{self._domain}"  # quotas and history go by it
-        refusal = self.not_allowed(operation)
-        if not refusal and not self._rights.may_read(operation.actor):
+        refusal, may_read = self.not_allowed(operation), self._rights.may_read(operation.actor)
+        if not refusal and not may_read:
             refusal = self.not_numbered(operation)  # before it shows which numbers are in use
         if refusal:
             return _refused(refusal, errno.EACCES)
+        if dependent := self._refusals.refusal_of(self._view if may_read else None, operation):
+            return dependent
         check_readable(self._store, self._store.owner)
         kept: RelocatedChange | None = None
         for attempt in range(MAX_REPAIRS + 1):
@@ -230,8 +226,6 @@ class Batch:
                 continue
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
-            if (cause := self._not_created.get(needed_inode(operation))) is not None:
-                return refused_with_create(cause)
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)

@@ -16,14 +16,14 @@ got a success long ago, and its user shall find it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from operator import itemgetter
 from typing import Protocol
 
+from collective.catalog.commit.dependencies import LASTING, inodes_changed_by, is_blocking
 from collective.catalog.commit.preconditions import changed_inode, named_places
-from collective.catalog.commit.refused_creates import NOT_WRITTEN, replacing_inode
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
@@ -35,13 +35,14 @@ from collective.core.sizes import MIB, by_size
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 Change = submit_pb2.StagedOperation
+Outcome = submit_pb2.OperationOutcome
 MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
 PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 MAX_BATCH_BYTES = 4 * MIB  # of the changes that are sent with one call
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
-_KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
 _REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
+_DELETE = "DELETE FROM staged WHERE number = ?"
 _NUMBER_OF = (
     "SELECT number FROM staged WHERE writer = ?1 AND random = ?2"
     " UNION ALL SELECT 0 FROM operations WHERE writer = ?1 AND random = ?2"
@@ -78,7 +79,7 @@ def enqueue_committed(
     writer: FeedWriter,
     store_id: bytes,
     changes: Sequence[Change],
-    outcomes: Sequence[submit_pb2.OperationOutcome],
+    outcomes: Sequence[Outcome],
     *,
     now: float,
 ) -> None:
@@ -89,14 +90,14 @@ def enqueue_committed(
     for one, outcome in zip(changes, outcomes, strict=True):
         one.promised = outcome.outcome == submit_pb2.APPLIED
     with writer.database.change():
-        note_outcomes(writer, enqueue(writer, store_id, changes, now=now), outcomes)
+        note_outcomes(writer, enqueue(writer, store_id, changes, now=now), outcomes, now=now)
 
 
-def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Change, str]], *, now: float) -> None:
+def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Change, Outcome]], *, now: float) -> None:
     """Keep changes that will not be committed, and why. May be repeated. `now` in seconds since 1970."""
-    outcomes = [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason) for _, reason in refused]
+    changes, outcomes = zip(*refused, strict=True)
     with writer.database.change():
-        note_outcomes(writer, _add_rows(writer, store_id, [change for change, _ in refused], now), outcomes)
+        note_outcomes(writer, _add_rows(writer, store_id, changes, now), outcomes, now=now)
 
 
 def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], now: float) -> list[int]:
@@ -184,32 +185,30 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[
     return batch
 
 
-def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence[submit_pb2.OperationOutcome]) -> None:
-    """What the owner answered to a batch. May be repeated.
+def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence[Outcome], *, now: float) -> None:
+    """What the owner answered to a batch. May be repeated. `now` in seconds since 1970.
 
     What it has in its feed stays until the entry is applied here; where this home cannot open that feed the answer
     is all there will ever be, and the row goes at once.
     """
-    statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ? WHERE number = ?"
-    store_of, not_written = cache(writer.reader.store), set()
+    statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ?, operation = ? WHERE number = ?"
+    store_of = cache(writer.reader.store)
     with writer.database.change():
         for number, outcome in zip(numbers, outcomes, strict=True):
             row = writer.database.row("SELECT feed_id, operation FROM staged WHERE number = ?", number)
             if row is None:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                operation = Change.FromString(row[1]).operation
-                kind, reason = operation.WhichOneof("change"), outcome.reason
-                if kind == "set_content":
-                    not_written.add(operation.set_content.inode)
-                elif replacing_inode(operation) in not_written:  # for `retry_refused`; earlier releases do not say so
-                    reason = NOT_WRITTEN + reason.removeprefix(NOT_WRITTEN)
-                writer.database.execute(statement, REFUSED, reason, kind in _KEEPS_CONTENT, number)
+                change = Change.FromString(row[1])
+                change.promised = False  # no reservation lasts until a retry
+                change.refused_nanoseconds = int(now * 1e9) if is_blocking(change.operation, outcome) else 0
+                shown = change.operation.WhichOneof("change") in LASTING
+                writer.database.execute(statement, REFUSED, outcome.reason, shown, change.SerializeToString(), number)
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 if store_of(row[0]).readable:
-                    writer.database.execute(statement, DONE, outcome.reason, True, number)
+                    writer.database.execute(statement, DONE, outcome.reason, True, row[1], number)
                 else:
-                    writer.database.execute("DELETE FROM staged WHERE number = ?", number)
+                    writer.database.execute(_DELETE, number)
         _note_queued(writer)
 
 
@@ -296,10 +295,15 @@ def changed_path(tree: PathLookup, store: DataStore, operation: feed_pb2.TreeOpe
 
 def needless_changes(writer: FeedWriter, store: DataStore, after: int = 0) -> list[int]:
     """Refused changes that leave nothing to decide: modes, dates, names and removals of files that are gone. Reads one
-    page of refused changes, past the number `after`."""
+    page of refused changes, past the number `after`. None while changes wait: a file that one of them removes comes
+    back if that is refused too."""
     query = f"SELECT number, shown, operation {_REFUSED_AFTER} LIMIT ?"
-    rows = writer.database.rows(query, store.feed_id, after, REFUSED_PER_PAGE) if store.readable else []
-    return [number for number, shown, raw in rows if not shown and _is_of_a_gone_file(writer, store, raw)]
+    before = writer.reader.counters().queue
+    if not store.readable or has_work(writer, store.feed_id):
+        return []
+    rows = writer.database.rows(query, store.feed_id, after, REFUSED_PER_PAGE)
+    needless = [number for number, shown, raw in rows if not shown and _is_of_a_gone_file(writer, store, raw)]
+    return needless if writer.reader.counters().queue == before else []
 
 
 def next_refused_page(writer: FeedWriter, store: DataStore, after: int) -> int:
@@ -320,19 +324,10 @@ def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool
 def retry_refused(writer: FeedWriter) -> int:
     """Queue all refused changes again, in their order among the others; how many there were.
 
-    They and all later rows get new numbers, since readers of the queue read each number once. A rename whose
-    refused content was discarded is dropped: it would replace a file by an empty one.
+    They and all later rows get new numbers, since readers of the queue read each number once.
     """
     database = writer.database
-    with database.change() as connection:
-        written, emptied = set(), []
-        query = "SELECT number, feed_id, reason, operation FROM staged WHERE state = ? ORDER BY number"
-        for number, store_id, reason, raw in connection.execute(query, (REFUSED,)):
-            operation = Change.FromString(raw).operation
-            written.add((store_id, operation.set_content.inode))
-            if reason.startswith(NOT_WRITTEN) and (store_id, operation.rename.inode) not in written:
-                emptied.append(number)
-        discard(writer, emptied)
+    with database.change():
         ((count, first),) = database.rows("SELECT count(*), min(number) FROM staged WHERE state = ?", REFUSED)
         if count:
             shift = database.value("SELECT seq + 1 - ? FROM sqlite_sequence WHERE name = 'staged'", first)
@@ -344,10 +339,36 @@ def retry_refused(writer: FeedWriter) -> int:
 
 
 def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
-    """Drop refused changes for good; how many there were. Others than refused ones stay."""
-    with writer.database.change():
-        statement = "DELETE FROM staged WHERE number = ? AND state = ?"
-        dropped = sum(writer.database.execute(statement, number, REFUSED) for number in numbers)
+    """Drop those of these changes that are refused, for good; how many there were.
+
+    A content or link takes the later renames and removals of its file with it: they would replace another file by an
+    empty one, or remove the last name.
+    """
+    database, dropped = writer.database, 0
+    first: dict[tuple[bytes, int], int] = {}  # (store, inode) -> number of its first dropped content or link
+    with database.change():
+        for number in sorted(numbers):
+            if row := database.row(
+                "SELECT feed_id, operation FROM staged WHERE number = ? AND state = ?", number, REFUSED
+            ):
+                dropped += database.execute(_DELETE, number)
+                operation = Change.FromString(row[1]).operation
+                if inode := operation.set_content.inode or operation.link.inode:
+                    first.setdefault((row[0], inode), number)
+        if first:
+            _drop_later_moves(writer, first)
         if dropped:
             _note_queued(writer)
         return dropped
+
+
+def _drop_later_moves(writer: FeedWriter, first: Mapping[tuple[bytes, int], int]) -> None:
+    query = (
+        "SELECT number, feed_id, operation FROM staged WHERE (NOT shown OR state = ?) AND number > ? ORDER BY number"
+    )
+    for rows in writer.database.batches(query, WAITING, after=(min(first.values()),), size=REFUSED_PER_PAGE):
+        for number, store_id, raw in rows:
+            operation = Change.FromString(raw).operation
+            inodes = inodes_changed_by(operation) if operation.WhichOneof("change") in ("rename", "unlink") else ()
+            if any(first.get((store_id, inode), number) < number for inode in inodes):
+                writer.database.execute(_DELETE, number)

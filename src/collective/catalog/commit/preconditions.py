@@ -70,7 +70,7 @@ def changed_inode(operation: feed_pb2.TreeOperation) -> int:
 
 
 class CommitView:
-    """An own DataStore's committed tree by inode numbers, with what was applied to `tables` for its next entry."""
+    """A DataStore's committed tree by inode numbers, with what was applied to `tables` for its next entry."""
 
     def __init__(self, reader: Reader, store: DataStore) -> None:
         self.store = store

@@ -131,12 +131,11 @@ class CommitService:
             self._with_chunks(store_id, sound, can_upload_again) as chunk_ids,
             self._changing(session, store, sound, compare_and_set=compare_and_set),
         ):
-            if here and compare_and_set:
-                reply = await self._commit(store_id, sound, self.catalog.own_domain, compare_and_set=True)
-            elif here:
-                commit = partial(self._commit, store_id, actor_domain=self.catalog.own_domain, compare_and_set=False)
+            if here:
+                commit = partial(self._commit, store_id, actor_domain=store.owner, compare_and_set=compare_and_set)
                 reply = await self.outbox_sender.send_independent(store_id, sound, commit)
-                await self._keep_refused(store_id, sound, reply)
+                if not compare_and_set:
+                    await self._keep_refused(store_id, sound, reply)
             else:
                 try:
                     reply = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)
@@ -194,7 +193,7 @@ class CommitService:
     async def _keep_refused(self, store_id: bytes, operations: Sequence[Change], reply: Reply) -> None:
         """Keep refused changes readable and listed: the programs that made them had got a success."""
         refused = [
-            (change, outcome.reason)
+            (change, outcome)
             for change, outcome in zip(operations, reply.outcomes, strict=True)
             if outcome.outcome == submit_pb2.REFUSED
         ]

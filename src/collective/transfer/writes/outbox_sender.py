@@ -25,8 +25,8 @@ from functools import partial
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
+from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
-from collective.catalog.commit.refused_creates import RefusedCreates
 from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
@@ -60,7 +60,7 @@ class _Queue:
     answered: bool = True  # the owner did, last time it was asked
     task: asyncio.Task[None] | None = None
     waiters: dict[bytes, asyncio.Future[Answer]] = field(default_factory=dict)
-    refused_creates: RefusedCreates = field(default_factory=RefusedCreates)
+    refusals: QueuedRefusals = field(default_factory=QueuedRefusals)
     refused_after: int = 0  # the next page of refusals that `tick` compares with the tree
 
 
@@ -178,7 +178,8 @@ class OutboxSender:
             if any(change.pages or change.key_pages for change in operations):
                 # the entry will state that the writer holds the version, with its pages
                 await self.catalog.change(outbox.keep_pages, operations)
-            reply = await self._send(store, operations, compare_and_set=True)
+            send = partial(self._send, store, compare_and_set=True)
+            reply = await self.send_independent(store.feed_id, operations, send)
         done = [
             (change, outcome)
             for change, outcome in zip(operations, reply.outcomes, strict=True)
@@ -278,8 +279,8 @@ class OutboxSender:
     async def send_independent(
         self, store_id: bytes, operations: Sequence[Change], send: Callable[[Sequence[Change]], Awaitable[Reply]]
     ) -> Reply:
-        """Refuse the operations that depend on a refused create, and `send` the others; one outcome each."""
-        refused = self._queues[store_id].refused_creates.dependents(self.catalog.database, store_id, operations)
+        """Refuse the operations that depend on a refused one, and `send` the others; one outcome each."""
+        refused = self._queues[store_id].refusals.dependents(self.catalog.reader, store_id, operations)
         others = [change for index, change in enumerate(operations) if index not in refused]
         return with_refusals(await send(others) if others else Reply(), refused)
 
@@ -319,8 +320,9 @@ class OutboxSender:
 
     async def _write_down(self, store: DataStore, rows: Sequence[QueuedRow], reply: Reply, queue: _Queue) -> None:
         """Store the owner's outcomes, and give them to the callers that wait."""
-        await self.catalog.change(outbox.note_outcomes, [row.number for row in rows], reply.outcomes)
-        queue.refused_creates.read_again_from(rows[0].number)
+        numbers = [row.number for row in rows]
+        await self.catalog.change(outbox.note_outcomes, numbers, reply.outcomes, now=self.catalog.clock.wall())
+        queue.refusals.read_again_from(rows[0].number)
         position = reply.position if reply.position.seq else None
         for row, outcome in zip(rows, reply.outcomes, strict=True):
             change = row.change

@@ -1,0 +1,154 @@
+"""A change that depends on a refused one is refused with it, so that a retry finds both in their order.
+
+A refused change *blocks* some keys, and a later change depends on it if it *needs* one of them. The owner applies this
+within a batch, and the writer's home between batches (docs/protocol/write-queue.md).
+
+The writer's home goes on showing refused creates, links and contents, so programs go on building on them: those keys
+are `LASTING`. The others bind only changes that were made before the refusal arrived. A user can therefore repeat a
+refused removal, or remove files to get below a quota.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import defaultdict
+from collections.abc import Container, Iterator, Sequence
+
+from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, named_places
+from collective.catalog.database.connection import Database
+from collective.catalog.queries.reader import Reader
+from collective.wire import feed_pb2, submit_pb2
+
+Key = tuple[str | int, int | bytes]
+"""(aspect, inode number), ("size", bytes), or (inode number of a folder, name)."""
+
+LASTING = frozenset({"create", "link", "set_content"})
+ROWS_PER_READ = 1024  # 4 MiB of inline contents
+_REASON_PREFIX = "an earlier change was refused: "
+
+
+def inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
+    """Without the folders in which it gives or takes names."""
+    named = operation.create.inode or operation.link.inode or operation.unlink.inode or operation.rename.inode
+    return {named or changed_inode(operation), operation.rename.replaced_inode} - {0}
+
+
+def is_blocking(operation: feed_pb2.TreeOperation, outcome: submit_pb2.OperationOutcome) -> bool:
+    """Whether later changes depend on this outcome. Not on a stale removal or move: no retry would free them."""
+    return outcome.outcome == submit_pb2.REFUSED and (
+        _brings_file(operation) or outcome.errno in (errno.EACCES, errno.EDQUOT, errno.EPERM)
+    )
+
+
+def _brings_file(operation: feed_pb2.TreeOperation) -> bool:
+    return operation.WhichOneof("change") in ("create", "set_content")
+
+
+def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
+    kind = str(operation.WhichOneof("change"))
+    for inode in inodes_changed_by(operation):
+        yield "inode", inode
+        if kind in LASTING:
+            yield kind, inode
+    for place in named_places(operation):
+        yield from (place, ("names", place[0]))
+    if size_bytes := content_of(operation).size_bytes:
+        yield "size", size_bytes
+
+
+def _needed_keys(view: CommitView | None, operation: feed_pb2.TreeOperation) -> Iterator[Key]:
+    for inode in inodes_changed_by(operation):
+        yield from (("create", inode), ("inode", inode))
+    for place in named_places(operation):
+        yield from (("create", place[0]), place)
+    if removed := operation.unlink.inode or operation.rename.replaced_inode:
+        yield from (("link", removed), ("names", removed))
+    if operation.rename.replaced_inode:
+        yield "set_content", operation.rename.inode
+    for expected in (one.content for one in operation.expectations if one.HasField("content")):
+        yield "set_content", expected.inode
+    # It may be the original of a copy. Other removals must pass: a database's journal that stays would be rolled back.
+    if view and operation.HasField("unlink") and (node := view.node(removed)):
+        yield "size", node.size_bytes
+
+
+def _refused_after(cause: str) -> submit_pb2.OperationOutcome:
+    reason = _REASON_PREFIX + cause.removeprefix(_REASON_PREFIX)
+    return submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason, errno=errno.EPERM)
+
+
+class BatchRefusals:
+    """The refused changes of one batch so far."""
+
+    def __init__(self) -> None:
+        self._reasons: dict[Key, str] = {}
+
+    def note(self, operation: feed_pb2.TreeOperation, outcome: submit_pb2.OperationOutcome) -> None:
+        if is_blocking(operation, outcome):
+            self._reasons.update(dict.fromkeys(_blocked_keys(operation), outcome.reason))
+
+    def refusal_of(
+        self, view: CommitView | None, operation: feed_pb2.TreeOperation
+    ) -> submit_pb2.OperationOutcome | None:
+        """The outcome of a change that depends on one of them. No `view` if its writer must not learn file sizes."""
+        for key in _needed_keys(view, operation) if self._reasons else ():
+            if key in self._reasons:
+                return _refused_after(self._reasons[key])
+        return None
+
+
+class QueuedRefusals:
+    """An index of the refused changes in one DataStore's queue."""
+
+    def __init__(self) -> None:
+        self._rows: dict[Key, list[int]] = defaultdict(list)  # numbers, also of rows that were deleted since
+        self._read_up_to = 0
+
+    def read_again_from(self, number: int) -> None:
+        """Note that a row may have been refused after later ones."""
+        self._read_up_to = min(self._read_up_to, number - 1)
+
+    def dependents(
+        self, reader: Reader, store_id: bytes, changes: Sequence[submit_pb2.StagedOperation]
+    ) -> dict[int, submit_pb2.OperationOutcome]:
+        """By index, the outcomes of the changes that depend on a refused one, directly or through one of `changes`."""
+        self._update(reader.database, store_id)
+        if not self._rows:
+            return {}
+        view = CommitView(reader, reader.store(store_id))
+        outcomes, batch, ids = {}, BatchRefusals(), {one.operation.id.random for one in changes}
+        for index, operation in enumerate(one.operation for one in changes):
+            if outcome := batch.refusal_of(view, operation) or self._refusal_of(reader.database, view, operation, ids):
+                outcomes[index] = outcome
+                batch.note(operation, outcome)
+        return outcomes
+
+    def _refusal_of(
+        self, database: Database, view: CommitView, operation: feed_pb2.TreeOperation, sent_again: Container[bytes]
+    ) -> submit_pb2.OperationOutcome | None:
+        """The newest row of each key decides. A mount that got no answer sends refused changes again."""
+        query = "SELECT random, reason, operation FROM staged WHERE number = ?"
+        for key in _needed_keys(view, operation):
+            numbers = self._rows.get(key, [])
+            for position in reversed(range(len(numbers))):
+                if (row := database.row(query, numbers[position])) is None:
+                    del numbers[position]
+                elif row[0] not in sent_again:
+                    refused_ns = submit_pb2.StagedOperation.FromString(row[2]).refused_nanoseconds
+                    if key[0] in LASTING or operation.time_nanoseconds < refused_ns:
+                        return _refused_after(row[1])
+                    break
+        return None
+
+    def _update(self, database: Database, store_id: bytes) -> None:
+        refused = "FROM staged WHERE feed_id = ? AND state = 'refused'"
+        if self._rows and not database.has(f"SELECT 1 {refused} LIMIT 1", store_id):
+            self._rows.clear()
+        query = f"SELECT number, operation {refused} AND number > ? ORDER BY number"
+        for rows in database.batches(query, store_id, after=(self._read_up_to,), size=ROWS_PER_READ):
+            for number, raw in rows:
+                change = submit_pb2.StagedOperation.FromString(raw)
+                if change.refused_nanoseconds or _brings_file(change.operation):  # earlier releases store no time
+                    for key in _blocked_keys(change.operation):
+                        self._rows[key].append(number)
+                self._read_up_to = number
