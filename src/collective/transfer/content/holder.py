@@ -7,8 +7,7 @@ holder's bytes says `routes`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -27,6 +26,7 @@ SMALL_SEGMENTS = 4
 RENEW_BEFORE_SECONDS = 300.0  # half of a ticket's time, so that a reader can do without the coordinator for as long
 ENDING_SECONDS = 5.0  # a ticket that ends so soon is shown to no node
 RENEW_AGAIN_SECONDS = 20.0  # after the coordinator did not answer
+FRESH_SECONDS = 1.0  # a ticket's list of nodes is trusted for so long, however many chunks are missing
 NODES_PER_HOLDER = 32
 HEDGE_LEAST_SECONDS = 0.3
 HEDGE_MOST_SECONDS = 1.5
@@ -68,11 +68,13 @@ class Holder:
     provider: RpcTicketProvider
     connections: ConnectionPool
     clock: Clock
+    in_background: Callable[[Coroutine[object, object, None]], object] | None = None  # else reads wait for renewals
     latency_seconds: float = 0.05  # of a usual answer, smoothed
     opened: control_pb2.OpenVersionReply | None = None
     refuses_ticket: bool = False  # its last answer
     reported: set[bytes] = field(default_factory=set)  # chunks that it was asked to check
     _renew_at: float = 0.0  # wall
+    _fresh_until: float = float("-inf")  # monotonic
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
     _routes: Sequence[NodeRoute] = ()
     _holding: NodeRoute | None = None  # to the one of several nodes that has the first chunk, if the ticket says so
@@ -111,23 +113,50 @@ class Holder:
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one
-        is used while that fails."""
+        is used meanwhile, and while that fails."""
+        if self.opened is not None:
+            if (now := self.clock.wall()) < self._renew_at:
+                return self.opened
+            if self.in_background is not None and now < self._ends():
+                self._postpone_renewal()
+                self.in_background(self._renew(self.opened))
+                return self.opened
+        return await self._replace(self.opened, with_content=with_content)
+
+    async def _renew(self, old: control_pb2.OpenVersionReply) -> None:
+        try:
+            await self._replace(old)
+        except CollectiveError:
+            self.opened = None  # the next read asks again, and gets the error
+
+    def _postpone_renewal(self) -> None:
+        self._renew_at = min(self.clock.wall() + RENEW_AGAIN_SECONDS, self._ends())
+
+    async def _replace(
+        self, old: control_pb2.OpenVersionReply | None, *, with_content: bool = False
+    ) -> control_pb2.OpenVersionReply:
+        """A later ticket than `old`; that one if it is fresh, or valid while the coordinator is away."""
         async with self._opening:
-            if self.opened is not None and self.clock.wall() < self._renew_at:
+            is_fresh = self.opened is not old or self.clock.monotonic() < self._fresh_until
+            if self.opened is not None and is_fresh and self.clock.wall() < self._renew_at:
                 return self.opened
             try:
-                opened = await self.provider.open(
-                    self.domain, self.store_id, self.version_id, with_content=with_content and self.opened is None
+                opened = self.use(
+                    await self.provider.open(
+                        self.domain, self.store_id, self.version_id, with_content=with_content and self.opened is None
+                    )
                 )
             except Unreachable:
                 if self.opened is None or self._ends() <= self.clock.wall():
                     raise
-                self._renew_at = min(self.clock.wall() + RENEW_AGAIN_SECONDS, self._ends())
-                return self.opened
+                self._postpone_renewal()
+                opened = self.opened
             except NotFound:
                 self.opened, self.refuses_ticket = None, True
                 raise
-            return self.use(opened)
+            if not with_content:  # else it may have been prefetched minutes ago
+                self._fresh_until = self.clock.monotonic() + FRESH_SECONDS
+            return opened
 
     def use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
         """Show this ticket from now on."""
@@ -175,8 +204,14 @@ class Holder:
         wanted = WantedSegments(request, page_index, page, turn, self.ticket)
         for _ in range(TICKETS_TRIED - 1):
             opened = await self.ready()
-            with suppress(Refused):  # the ticket ended or was voided; whether the right did, the coordinator says
+            try:
                 return await self._read(opened, wanted, into)
+            except Refused:  # the ticket ended or was voided; whether the right did, the coordinator says
+                continue
+            except NotFound:  # the chunk may have moved to a node that was added after the ticket was issued
+                asked = {node.address for node in opened.nodes}
+                if asked.issuperset(node.address for node in (await self._replace(opened)).nodes):
+                    raise
         return await self._read(await self.ready(), wanted, into)
 
     async def check(self, chunk_id: bytes, page_index: int, page: bytes) -> None:

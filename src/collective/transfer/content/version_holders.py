@@ -137,7 +137,9 @@ class VersionHolders:
         """That member, as this reader knows it."""
         if domain not in self._known:
             tracker = self._tracker
-            self._known[domain] = Holder(domain, *self._version, tracker.provider, tracker.connections, tracker.clock)
+            self._known[domain] = Holder(
+                domain, *self._version, tracker.provider, tracker.connections, tracker.clock, tracker.ask_in_background
+            )
             if domain in self._prefetched:
                 self._known[domain].use(self._prefetched.pop(domain))
         return self._known[domain]
