@@ -144,7 +144,7 @@ class MemoryCommitter:
 class MemorySource:
     at_hand_bytes = 0
     ahead_bytes = 1 << 30
-    distant_home = None
+    home = distant_home = None
     first_ahead_bytes = 0
 
     def __init__(self, data: bytes, hook: Hook) -> None:

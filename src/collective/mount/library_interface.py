@@ -94,8 +94,13 @@ class Source(Protocol):
         ...
 
     @property
+    def home(self) -> str | None:
+        """The member that is asked for the bytes first, if any holds them."""
+        ...
+
+    @property
     def distant_home(self) -> str | None:
-        """The member that is asked for the bytes first, unless it is nearby."""
+        """That member, unless it is nearby."""
         ...
 
     @property

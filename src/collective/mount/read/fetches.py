@@ -4,6 +4,7 @@ Theory: a fetch is one `Source.fill` of up to a run, straight into the slot. A s
 fills them until it ends, then to the cache. Read-ahead is fetched while fewer than `parallel_fetches` run; each fetch
 that ends makes place for the next, other contents first, so after its reader stops no more than its window is fetched.
 On a thin line a sequential reader's own fetches queue too, since a router drops what overflows its buffer.
+A slow fetch counts only against readers of its own home, so a silent home takes no read-ahead from the others.
 
     a fetch ends in       segments become    waiting readers get
     bytes                 valid              them
@@ -34,7 +35,7 @@ from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
-SLOW_SECONDS = 1.0  # after that, a fetch's slot does not count against the cache's size
+SLOW_SECONDS = 1.0  # after that, a fetch counts neither against the cache's size nor against other homes
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
@@ -43,6 +44,7 @@ RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the f
 class _Fetch:
     """One fill under way; `done` gets None, or the error. It counts in `queues`, and begins after `turn`."""
 
+    source: Source
     mask: int
     ahead: bool
     done: Done
@@ -95,13 +97,15 @@ class Fetches:
         now = self._now()
         step = step_of(source)
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
+        slow_ahead, slow_demanded, slow_bytes = self._slow_at_other_homes(source, now)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
-        is_waited_for = self.count > self._ahead_count and step == RUN_BYTES
+        is_waited_for = self.count - slow_demanded > self._ahead_count and step == RUN_BYTES
         # copies leave one fetch to a film, which then gets each that ends until it has enough
         allowed = self._settings.parallel_fetches - (is_copy and self.beside_film(source) is not None)
-        while self._ahead_count < (min(allowed, BESIDE_DEMANDED) if is_waited_for else allowed):
+        while self._ahead_count - slow_ahead < (min(allowed, BESIDE_DEMANDED) if is_waited_for else allowed):
             # a file that nobody reads yet gets what all others leave of the line
-            if (queue if content.readahead.proven_bytes else self._all).size_bytes + step > most_bytes:
+            queued_bytes = queue.size_bytes if content.readahead.proven_bytes else self._all.size_bytes - slow_bytes
+            if queued_bytes + step > most_bytes:
                 break
             span = content.readahead.take(now, step, is_copy=is_copy)
             if span is None:
@@ -115,6 +119,18 @@ class Fetches:
                 slot.unread_since = now
             self.launch(content, source, slot, span, ahead=True)
         return False
+
+    def _slow_at_other_homes(self, source: Source, now: float) -> tuple[int, int, int]:
+        """Of the slow fetches from homes other than the source's: how many are ahead and demanded, and their bytes."""
+        ahead = demanded = size_bytes = 0
+        for fetch, (began, _) in self._running.items():  # oldest first
+            if now - began < SLOW_SECONDS:
+                break
+            if fetch.source is not source and fetch.source.home != source.home:
+                ahead += fetch.ahead
+                demanded += not fetch.ahead
+                size_bytes += fetch.mask.bit_count() * SEGMENT_BYTES
+        return ahead, demanded, size_bytes
 
     def launch(
         self, content: Content, source: Source, slot: Slot, span: Span, *, ahead: bool, in_turn: bool = False
@@ -133,7 +149,7 @@ class Fetches:
             done: Done = asyncio.get_running_loop().create_future()
             after = queue.must_end(most_bytes - count * SEGMENT_BYTES) if in_turn else None
             turn = None if after is None else partial(queue.wait_for, after)
-            fetch = _Fetch(segment_mask(first, count), ahead, done, queues, turn)
+            fetch = _Fetch(source, segment_mask(first, count), ahead, done, queues, turn)
             slot.pending |= fetch.mask
             slot.pins += 1
             slot.fetches.append(fetch)
@@ -142,7 +158,7 @@ class Fetches:
             self._ahead_count += ahead
             self._running[fetch] = self._now(), slot
             fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
-            self._tasks.start(self._fill_slot(content, source, slot, fetch, fill))
+            self._tasks.start(self._fill_slot(content, slot, fetch, fill))
 
     def _queues(self, content: Content, source: Source, *, is_copy: bool) -> list[FetchQueue]:
         """The queues in which a fetch counts that begins now."""
@@ -214,11 +230,11 @@ class Fetches:
             self._unpinned.set()
 
     async def _fill_slot(
-        self, content: Content, source: Source, slot: Slot, fetch: _Fetch, fill: Callable[[], Awaitable[None]]
+        self, content: Content, slot: Slot, fetch: _Fetch, fill: Callable[[], Awaitable[None]]
     ) -> None:
         error: CollectiveError | None = Unreachable("the mount is being unmounted")
         try:
-            async with self.deadline(source):
+            async with self.deadline(fetch.source):
                 if fetch.turn is not None:
                     with suppress(TimeoutError):  # a long queue is no reason to fail
                         async with asyncio.timeout(self._settings.deadline_seconds / 2):

@@ -38,7 +38,7 @@ from collective.core.tasks import finish_in_thread
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
 from collective.transfer.content.hedging import SILENT, HedgedRequest
-from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, VersionFacts
+from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENTS, Holder, VersionFacts
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.short_reads import ShortReads
@@ -190,7 +190,7 @@ class VersionSource:
 
     async def prepare(self) -> None:
         """Fetch the tickets of the two best holders of a version that is not in the disk cache; returns when one has
-        answered, and no first bytes are arriving. Raises: Unreachable."""
+        answered, and no first bytes are arriving, or when it is time to ask a third. Raises: Unreachable."""
         if self._cached is not None:
             self._cached.is_empty = True
         holders = self._holders.all()
@@ -205,12 +205,13 @@ class VersionSource:
             return
         tasks = [*map(self._tracker.ask_in_background, (best, self._get_ready(holders[1], with_content=False)))]
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        seconds = HEDGE_MOST_SECONDS if holders[2:] else None
+        await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         if not with_content or tasks[0].done() or (rate := self._tracker.rate_of(holders[0].domain)) is None:
             return
         # a bare ticket is quicker, and the reader would ask again for the bytes that are on their way with the other
         request = HedgedRequest(self._tracker, self._holders, self._pages.chunk(0))
-        if await request.wait({tasks[0]: holders[0]}, holders[1]) is None:
+        if await request.wait({tasks[0]: holders[0]}, holders[1:2]) is None:
             self._note_wait(holders[0], rate, began, self._pages.chunk(0))
 
     def prepare_with(self, ahead: TicketAhead) -> None:
@@ -274,20 +275,18 @@ class VersionSource:
             return
         if self._cached is not None and await self._cached.load_page(index):
             return
-        reasons = []
-        for holder in self._holders.all():
-            try:
-                public, encrypted = await self._fetcher.provider.fetch_pages(
-                    holder.domain, self._reference.store_id, self._reference.version_id, names
-                )
-                self._pages.take(index, public, encrypted)
-            except CollectiveError as error:
-                self._tracker.failed(holder, error)
-                reasons.append(f"{holder.domain}: {error.message}")
-            else:
-                if self._cached is not None:
-                    self._cached.keep_page(index)
-                return
+
+        async def ask(holder: Holder) -> list[bytes]:
+            return await self._fetcher.provider.fetch_pages(holder.domain, holder.store_id, holder.version_id, names)
+
+        async def accept(pages: list[bytes]) -> None:
+            self._pages.take(index, *pages)
+            if self._cached is not None:
+                self._cached.keep_page(index)
+
+        if (failures := await HedgedRequest(self._tracker, self._holders, None).run(ask, accept)) is None:
+            return
+        reasons = [f"{domain}: {error.message}" for domain, error in failures.items()]
         self._check_right()
         if self._cached is None or not await self._cached.load_page(index, is_last=True):
             raise Unreachable(
@@ -297,6 +296,11 @@ class VersionSource:
             )
 
     # ------------------------------------------------------------ bytes
+
+    @property
+    def home(self) -> str | None:
+        holder = self._holders.best()
+        return None if holder is None else holder.domain
 
     @property
     def distant_home(self) -> str | None:

@@ -5,7 +5,7 @@ distant holder may wait for a full line, over which a hedge would bring all byte
 
     is silent    none of its bytes arrive (`net/data/silence`)
     is stuck     it answers much later calls (`line_rate`)
-    is slower    than the next one (`holder_speeds`)
+    is slower    than one that was not asked yet (`holder_speeds`)
 
 The caller supplies the calls: nothing here touches a socket or a buffer.
 """
@@ -62,7 +62,7 @@ class HedgedRequest:
                     if not waiting and not running:  # no holder could overtake it: no task is needed
                         return None if await succeeds(holder, ask(holder)) else failures
                     running[asyncio.create_task(ask(holder))] = holder
-                reason = await self.wait(running, waiting[0] if waiting else None)
+                reason = await self.wait(running, waiting)
                 if reason in (SILENT, STUCK):
                     hedged.update(running.values())
                     for holder in running.values():
@@ -77,23 +77,27 @@ class HedgedRequest:
                 task.cancel()
         return failures
 
-    async def wait(self, running: dict[asyncio.Task[Answer], Holder], other: Holder | None) -> str | None:
-        """None as soon as a call has ended; else why it is time to ask the `other` too."""
+    async def wait(self, running: dict[asyncio.Task[Answer], Holder], others: list[Holder]) -> str | None:
+        """None as soon as a call has ended; else why it is time to ask the first of `others`, which it may reorder."""
         *_, last = running.values()
         asked_at = self.tracker.clock.monotonic()
-        seconds = max(holder.patience_seconds for holder in running.values()) if other else None
+        seconds = max(holder.patience_seconds for holder in running.values()) if others else None
         while not (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
-            if other and (reason := self._reason_to_hedge(last, asked_at, other)):
+            if others and (reason := self._reason_to_hedge(last, asked_at, others)):
                 return reason
             seconds = LOOK_SECONDS
         return None
 
-    def _reason_to_hedge(self, late: Holder, asked_at: float, other: Holder) -> str | None:
+    def _reason_to_hedge(self, late: Holder, asked_at: float, others: list[Holder]) -> str | None:
         rate, speeds = self.tracker.rate_of(late.domain), self.tracker.speeds
         if rate is None or self.tracker.connections.quiet_seconds(late.sender) > QUIET_SECONDS:
             return SILENT
         if rate.is_overtaken(asked_at + HEDGE_MOST_SECONDS):
             return STUCK
         speeds.waited(late.domain, asked_at, self.holders.other_whole_copies, self.chunk)
-        is_slower = speeds.fastest_first([late.domain, other.domain])[0] == other.domain
-        return SLOWER if is_slower and self.holders.all()[:1] == [other] else None
+        for at, other in enumerate(others):
+            is_slower = speeds.fastest_first([late.domain, other.domain])[0] == other.domain
+            if is_slower and self.holders.all()[:1] == [other]:
+                others.insert(0, others.pop(at))
+                return SLOWER
+        return None

@@ -2,7 +2,7 @@
 
 1. While answers of a holder queue up, its line or the reader's is full, and what arrives is the holder's speed.
 2. Then another holder of that version is probed in the background, with about as much as arrives in a second. Once
-   readers have found that holder faster themselves, the probe ends.
+   readers have found that holder faster themselves, the probe ends. One that hangs yields to a holder never probed.
 3. Readers ask the faster one from then on. If the reader's own line is the limit, the probe cannot win.
 4. When a speed has halved, probes are repeated soon, then ever more rarely: the last one may have met a full line, and
    the holder may recover.
@@ -26,6 +26,7 @@ SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
 PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 1.0, 300.0
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
+PROBE_LATE_SECONDS = 3.0  # longer than a winning probe takes, unless a disk has to spin up
 PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
 MOST_PROBE_CALLS = 16  # of a round
 REST_SHARE = 0.25  # of the time since the last change: between two probes
@@ -42,6 +43,7 @@ class _Sample(NamedTuple):
 class _Probe(NamedTuple):
     domain: str
     rival: str  # the member to beat
+    began: float
     task: asyncio.Task[None]
 
 
@@ -83,7 +85,7 @@ class HolderSpeeds:
             speed = (self._begin_sample(domain).received_bytes - sample.received_bytes) / (now - sample.began)
             if speed > 0:  # else a connection was replaced, and its count is gone
                 self._measured(domain, speed, now)
-                if chunk is not None and not self._probe_running:
+                if chunk is not None:
                     self._probe_one(holders(), chunk, domain, now)
 
     def _begin_sample(self, domain: str) -> _Sample:
@@ -104,11 +106,18 @@ class HolderSpeeds:
             self._peaks[domain], self._changed_at = speed, now
 
     def _probe_one(self, holders: Iterable[Holder], chunk: KnownChunk, rival: str, now: float) -> None:
+        if probe := self._probe_running:
+            holders = [one for one in holders if one.domain not in self._measured_at]
+            if not holders or now - probe.began < PROBE_LATE_SECONDS:
+                return
+            probe.task.cancel()
+            self._measured_at[probe.domain] = now - PROBE_AGAIN_SECONDS  # due again: its disk may be awake by then
         rest_seconds = min(max((now - self._changed_at) * REST_SHARE, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
         if due := [one for one in holders if now - self._measured_at.get(one.domain, -inf) > rest_seconds]:
             holder = min(due, key=lambda one: self._measured_at.get(one.domain, -inf))
             self._measured_at[holder.domain] = now
-            self._probe_running = _Probe(holder.domain, rival, self.tasks.start(self._probe(holder, chunk, rival)))
+            task = self.tasks.start(self._probe(holder, chunk, rival))
+            self._probe_running = _Probe(holder.domain, rival, now, task)
 
     async def _probe(self, holder: Holder, chunk: KnownChunk, rival: str) -> None:
         """The first round may wait for a connection and a disk. After a later one that is slow, no more is asked. What
