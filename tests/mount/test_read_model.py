@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import wraps
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from simulation.loop import VirtualLoop
@@ -18,6 +19,7 @@ from virtual_holders import HOLE, File, Home, World
 from collective.core.errors import CollectiveError, Corrupt
 from collective.core.sizes import GIB, KIB, MIB
 from collective.core.tasks import end_all, run_all
+from collective.transfer.content.download import VersionSource
 
 FEATURES = (
     *("cancel", "prefetch", "tiny cache", "holes", "late threads", "short tickets", "early unmount"),
@@ -145,6 +147,33 @@ class Story(World):
         assert not must_succeed or self.now() - began < self.most_seconds, f"took {self.now() - began:.1f} s: {what}"
 
 
+def forbid_late_writes(world: World):
+    """Gives each fetch a buffer of its own, which must stay untouched once the fetch has ended. A late write into a
+    reused buffer is rarely read."""
+    real_fill, real_read_short = VersionSource.fill, VersionSource.read_short
+
+    def release(own: bytearray, out: memoryview | None) -> None:
+        if out is not None:
+            out[:] = own
+        own[::4096] = marks = bytes(len(own[::4096]))
+        world.loop.call_later(1, lambda: own[::4096] == marks or world.errors.append("a late write"))
+
+    async def fill(source, index, first, count, out):
+        try:
+            await real_fill(source, index, first, count, memoryview(own := bytearray(out)))
+        finally:
+            release(own, out)
+
+    def read_short(source, index, first, out):
+        if arriving := real_read_short(source, index, first, memoryview(own := bytearray(out))):
+            out[:] = own
+            is_done = arriving.done()
+            arriving.add_done_callback(lambda _: release(own, None if is_done or arriving.cancelled() else out))
+        return arriving
+
+    return patch.multiple(VersionSource, fill=fill, read_short=read_short)
+
+
 def in_virtual_time(test):
     @wraps(test)
     def run(**arguments):
@@ -165,7 +194,9 @@ async def read_seconds(reader, file: File, start_mib: int, size_mib: int = 1) ->
 @pytest.mark.parametrize("seed", SEEDS)
 @in_virtual_time
 async def test_reads_are_right_and_prompt_while_one_holder_is_healthy(tmp_path, seed):
-    await Story(tmp_path, seed).play()
+    story = Story(tmp_path, seed)
+    with forbid_late_writes(story) if seed % 2 else nullcontext():
+        await story.play()
 
 
 @pytest.mark.parametrize("round_trip_seconds", [0.004, 0.03])

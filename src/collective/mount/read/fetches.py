@@ -99,7 +99,7 @@ class Fetches:
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
         slow_ahead, slow_demanded, slow_bytes = self._slow_at_other_homes(source, now)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
-        is_waited_for = self.count - slow_demanded > self._ahead_count and step == RUN_BYTES
+        is_waited_for = len(self._running) - slow_demanded > self._ahead_count and step == RUN_BYTES
         # copies leave one fetch to a film, which then gets each that ends until it has enough
         allowed = self._settings.parallel_fetches - (is_copy and self.beside_film(source) is not None)
         while self._ahead_count - slow_ahead < (min(allowed, BESIDE_DEMANDED) if is_waited_for else allowed):
