@@ -373,6 +373,17 @@ def test_a_file_is_not_opened_with_the_size_of_the_one_it_replaced(homes: Homes)
     assert homes.tree.open_as(before.ino) is None
 
 
+def test_a_file_that_is_replaced_during_a_listing_stays_in_it(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
+    put(homes.carol, b"/media/Up.mkv", b"old")
+    put(homes.carol, b"/media/Up.part", b"better")
+    tree, film = homes.tree, homes.ino("Up.mkv")
+    move = control_pb2.MovePath(source=b"/media/Up.part", destination=b"/media/Up.mkv")
+    commit_path(homes.carol, operation_id(), move, "client@carol.media.collective")
+    listed = dict(tree.list(tree.root().ino))[b"Up.mkv"]
+    assert (listed.ino, tree.content(listed).data) == (film, b"better")
+
+
 async def test_the_tree_is_not_searched_for_a_file_that_was_removed(
     homes: Homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -163,6 +163,25 @@ class MergedTree:
         """Whatever the case and Unicode form of the name: a media server keeps the spelling that it knows."""
         key = name_key(name)
         entry = self._entry(parent_ino, key)
+        try:
+            return self._looked_up(parent_ino, key, entry)
+        except NotFound:
+            return self._looked_up(parent_ino, key, self._replacement(parent_ino, key, entry))
+
+    def _replacement(self, parent_ino: int, key: bytes, gone: Entry) -> Entry:
+        """The file that was renamed over an entry since its folder was read. Raises: NotFound."""
+        folder = self._folder(parent_ino)
+        if folder.entries.get(key) != gone:  # it was read again
+            return self._entry(parent_ino, key)
+        for source in folder.plan.inos:
+            with suppress(NotFound):
+                node = self._reader.tree.lookup(source, gone.name)
+                if stat.S_IFMT(node.mode) == gone.kind:
+                    entry = folder.entries[key] = gone._replace(size_bytes=node.size_bytes, inos=(node.ino,))
+                    return entry
+        raise NotFound("there is no such file any more")
+
+    def _looked_up(self, parent_ino: int, key: bytes, entry: Entry) -> Node:
         ino = self._free_number(_number(parent_ino, key), entry)
         self._places[ino] = parent_ino, key
         return self._shown(ino, entry, NOTHING_KNOWN)
@@ -189,8 +208,11 @@ class MergedTree:
                 if first is not None and number not in self._open:
                     found.append((entry.name, _file_node(number, first)))
                     continue
-                with suppress(NotFound):  # it has gone since
+                try:
                     found.append((entry.name, self._shown(number, entry, known)))
+                except NotFound:  # replaced or removed since
+                    with suppress(NotFound):
+                        found.append((entry.name, self.lookup(ino, entry.name)))
         return found
 
     def list_names(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, _Listed]]:
