@@ -232,6 +232,7 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
         at_ns = None if at is None else int(at * 1e9)
         result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=destination.endswith("/")))
     if at is not None:
+        note(*result.notes)
         note_what_is_gone(home, path, at, owner)
     gap = _gap(result, unsent_reason)
     if not to_stdout:

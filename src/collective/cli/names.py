@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, place_of, places_of, stream
-from collective.cli.printing import fields_of, json_option, say, wants_json
+from collective.cli.printing import fields_of, json_option, note, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
@@ -40,6 +40,7 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
             path=path, owner=owner, recursive=recursive, at_milliseconds=int(at * 1000)
         )
     as_json, before = wants_json(), '{"files": ['
+    notes: list[str] = []
 
     def show(reply: control_pb2.ListFilesReply) -> None:
         """Print each name as it arrives: a library may have millions."""
@@ -50,11 +51,13 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
                 before = ", "
             else:
                 say(_file_line(info, path, long), flush=False)
+        notes.extend(reply.notes)
 
     stream(home, request, control_pb2.ListFilesReply, show)
     if as_json:
         sys.stdout.write((before if before != ", " else "") + "]}\n")
     if at is not None:
+        note(*notes)
         note_what_is_gone(home, path, at, owner)
 
 

@@ -3,9 +3,6 @@
 What is there now, without what came later; with what was removed since, and each file with the content that it had.
 Files and folders that were renamed since stand under their present names: names are not kept, contents are. So a
 folder that was made later shows if something of that time was moved into it.
-
-A time becomes a place in the feed by the entries' wall times, which one clock wrote, the owner's. Of entries that a
-snapshot stands for, the times of the changes they made say it.
 """
 
 from __future__ import annotations
@@ -17,6 +14,7 @@ from collections.abc import Iterable
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
 from collective.catalog.queries.committed_tree import CommittedTree
+from collective.catalog.queries.feed_times import place_to_show
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
@@ -49,6 +47,7 @@ class PastTree:
         self._at_ns = at_ns
         self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
+        self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
         """Raises: NotFound, Refused (not readable here)."""
@@ -62,7 +61,7 @@ class PastTree:
         for name in filter(None, rest.split(b"/")):
             child = self._child(store, node, name) if node.is_directory else None
             if child is None:
-                raise NotFound(f"there was no {path.decode(errors='replace')} at that time")
+                raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
             node = child
         return node
 
@@ -226,7 +225,9 @@ class PastTree:
 
     def _last_change(self, store: DataStore) -> int:
         if store.feed_id not in self._last_changes:
-            self._last_changes[store.feed_id] = place_in_feed(self._reader, store, self._at_ns)
+            self._last_changes[store.feed_id], note = place_to_show(self._reader, store, self._at_ns)
+            if note:
+                self.notes.append(note)
         return self._last_changes[store.feed_id]
 
 
@@ -262,34 +263,3 @@ def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[i
     for name in names:
         found = set(inodes_named(reader, store, found, name))
     return found
-
-
-def place_in_feed(reader: Reader, store: DataStore, at_ns: int) -> int:
-    """The last change that was made in a DataStore up to a time."""
-    feed = reader.feed(store.feed_id)
-    if feed is None:
-        return 0
-    first, last = feed.dropped_seq, feed.head.seq
-    while first < last:  # the last entry up to that time lies in [first, last]
-        middle = (first + last + 1) // 2
-        if _wall_ns(reader, feed.id, middle) <= at_ns:
-            first = middle
-        else:
-            last = middle - 1
-    if first > feed.dropped_seq or not feed.dropped_seq:
-        return first * CHANGES_PER_SEQ + CHANGES_PER_SEQ - 1
-    change = reader.database.value(
-        "SELECT max((SELECT coalesce(max(content_change), 0) FROM inodes WHERE store = ?1 AND ctime_ns <= ?2),"
-        " (SELECT coalesce(max(replaced_change), 0) FROM history WHERE store = ?1 AND replaced_ns <= ?2))",
-        store.store_number,
-        at_ns,
-    )
-    return min(change, feed.dropped_seq * CHANGES_PER_SEQ + CHANGES_PER_SEQ - 1)
-
-
-def _wall_ns(reader: Reader, feed: int, seq: int) -> int:
-    row = reader.database.row("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed, seq)
-    if row is None:
-        return 0
-    header = feed_pb2.Header.FromString(feed_pb2.Entry.FromString(row[0]).header)
-    return header.wall_milliseconds * 1_000_000

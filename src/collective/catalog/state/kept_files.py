@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable
 
 from collective.catalog.models import DataStore
-from collective.catalog.queries.past_tree import place_in_feed
+from collective.catalog.queries.feed_times import place_in_feed
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ

@@ -57,6 +57,7 @@ class GetResult:
     left_out: LeftOut = field(default_factory=LeftOut)
     failures: Failures = field(default_factory=Failures)
     is_partial: bool = False  # a folder that was still coming back to this home
+    notes: list[str] = field(default_factory=list)
 
 
 async def get_path(
@@ -102,6 +103,7 @@ async def get_path(
                     f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
                 )
             await _Copy(side, tree, result, home.path).run(node, destination, advance)
+        result.notes = tree.notes if isinstance(tree, PastTree) else []
         result.served_by = side.fetcher.bytes_by_member()
     result.seconds = clock.monotonic() - began
     return result

@@ -24,6 +24,8 @@ def list_tree(
     entries = walk(tree, path, tree.resolve(path, owner), recursive=recursive)
     while files := [file_info(reader, *entry) for entry in islice(entries, FILES_PER_MESSAGE)]:
         yield control_pb2.ListFilesReply(files=files)
+    if isinstance(tree, PastTree) and tree.notes:
+        yield control_pb2.ListFilesReply(notes=tree.notes)
 
 
 def walk(tree: Tree, top: bytes, node: Node, *, recursive: bool) -> Iterator[tuple[bytes, Node]]:
