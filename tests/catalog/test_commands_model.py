@@ -253,12 +253,14 @@ class Model:
     def restart(self) -> None:
         self.catalog = self.federation.restart("alice")
 
-    def versions_by_file(self) -> Iterator[set[Inode]]:
+    def versions_by_file(self, *, behind_others: bool = False) -> Iterator[set[Inode]]:
         """For each name of a file, what had it in that folder and held nothing."""
         for folder in self.tree.values():
             for name, file in folder.names.items():
                 if file.kind == FILE:
                     yield {file, *(one for at, one in folder.gone if at == name and not one.gone)}
+                elif behind_others:
+                    yield {one for at, one in folder.gone if at == name and one.kind == FILE}
 
     def give_up(self, rule: release.Rule, kept: set[tuple[int, int]]) -> None:
         print(rule)
@@ -276,7 +278,7 @@ class Model:
 
     def expire(self) -> None:
         newest, kept = self.random.randrange(3), set()
-        for files in self.versions_by_file():
+        for files in self.versions_by_file(behind_others=True):
             ends = sorted(end for one in files if one.kind == FILE for end, _ in one.earlier)
             oldest = ends[-newest] if len(ends) >= newest > 0 else 0
             kept.update(each for one in files for each in one.earlier if newest and each[0] >= oldest)

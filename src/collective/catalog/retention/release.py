@@ -122,14 +122,22 @@ def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int) -> list[
 
 def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, newest: int) -> bool:
     """Whether a content is one of the newest earlier ones of the file that stands at its place. Programs that save by
-    writing beside and renaming over make a new inode each time: the place counts, not the inode."""
+    writing beside and renaming over make a new inode each time: the place counts, not the inode. A file's contents
+    also stay behind a link or folder that took its name."""
+    last = writer.database.value(
+        "SELECT CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode = ?"
+        " ORDER BY change DESC LIMIT 1",
+        tree,
+        inode,
+    )
     places = writer.database.rows(
         "SELECT parent, name FROM links WHERE store = ?1 AND inode = ?2 UNION ALL SELECT parent, name FROM gone g"
         " CROSS JOIN links l USING (store, parent, name) CROSS JOIN inodes n ON n.store = ?1 AND n.number = l.inode"
-        " WHERE g.store = ?1 AND g.inode = ?2 AND (n.mode & 61440) = 32768 LIMIT ?3",
+        " WHERE g.store = ?1 AND g.inode = ?2 AND (?4 OR (n.mode & 61440) = 32768) LIMIT ?3",
         tree,
         inode,
         MAX_NAMES_COMPARED,
+        was_file(last),
     )
     later = (
         "SELECT CASE WHEN removed THEN content END FROM {} CROSS JOIN history USING (store, inode)"
