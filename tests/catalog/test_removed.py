@@ -481,3 +481,37 @@ def test_an_empty_successor_hides_nothing_in_the_trash(alice: Catalog, path: byt
     assert [item.path for item in list_removed(alice.writer, b"/", "")] == [path]
     bring_back(alice, path)
     assert content_at(alice, b"/photos/2026/summer/one.jpg") == Inline(b"one")
+
+
+def test_a_copy_elsewhere_has_the_folder_as_it_was_before_the_damage(alice: Catalog) -> None:
+    """With what was saved before; without what was overwritten between the removals, or made afterwards."""
+    remove(alice, b"/photos/2026/summer/bad.jpg")
+    for name in (b"saving", b"a", b"b"):
+        put(alice, b"/photos/2026/" + name, b"saved")
+    move(alice, b"/photos/2026/saving", b"/photos/2026/summer/one.jpg")
+    remove(alice, b"/photos/2026/a")
+    put(alice, b"/photos/2026/summer/two.jpg", b"encrypted")
+    remove(alice, b"/photos/2026/b")
+    put(alice, b"/photos/2026/later/file")
+    bring_back(alice, b"/photos/2026", b"/photos/again")
+    assert content_at(alice, b"/photos/again/summer/one.jpg") == Inline(b"saved")
+    assert content_at(alice, b"/photos/again/summer/two.jpg") == Inline(b"two")
+    assert alice.reader.tree.find(b"/photos/again/later") is None
+
+
+def test_a_later_rename_by_link_and_unlink_is_not_undone(alice: Catalog) -> None:
+    remove(alice, b"/photos/2026/summer/bad.jpg")
+    put(alice, b"/photos/tmp_obj")
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=b"/photos/object", same_file=b"/photos/tmp_obj"), "")
+    remove(alice, b"/photos/tmp_obj")
+    before = names_and_sizes(alice)
+    bring_back(alice, b"/photos")
+    assert names_and_sizes(alice).keys() - before.keys() == {b"/photos/2026/summer/bad.jpg"}
+
+
+def test_a_file_that_a_link_replaced_keeps_its_newest_versions(alice: Catalog) -> None:
+    path = b"/photos/2026/summer/one.jpg"
+    remove(alice, path)
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=path, mode=stat.S_IFLNK, symlink_target=b"x"), "")
+    release.release_ended(alice.writer, alice.reader.datastores()[0].feed_id, release.Rule(release.ALL_OF_THEM, 1), 0)
+    assert len(versions.list_versions(alice.writer, path)) == 1

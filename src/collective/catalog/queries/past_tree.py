@@ -134,12 +134,15 @@ class PastTree:
         """What had the names from `low` to `high` in a folder; `standing` is what has them now, and perhaps more."""
         last, place = self._last_change(store), (store.store_number, folder, low, high)
         found = self._standing(store, folder, {name: node for name, node in standing.items() if name <= high}, last)
-        query = f"SELECT name, inode, change {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
+        query = (
+            "SELECT name, inode, change, EXISTS (SELECT 1 FROM gone i WHERE i.store = gone.store AND i.parent ="
+            f" gone.inode) {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
+        )
         rows = self._reader.database.rows(query, *place, last)
-        for name, number, change in rows:  # of several under one name the one that went first stood there
+        for name, number, change, had_names in rows:  # of several under one name the one that went first stood there
             if then := self._row_then(store, number, last):
                 found[name] = self._removed_node(store, number, then)
-            elif name not in found and self._holds_earlier(store, number, last):
+            elif had_names and name not in found and self._holds_earlier(store, number, last):
                 found[name] = self._removed_node(
                     store, number, self._row_then(store, number, change - 1) or _FOLDER_ROW
                 )

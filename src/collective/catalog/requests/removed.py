@@ -162,8 +162,10 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
 
 
 class _Removal(NamedTuple):
-    """`is_save`: the next one of its name existed already, as when a program saves by renaming."""
+    """`filled`: the change that gave it its last content. `is_save`: the next one of its name existed already, as when
+    a program saves by renaming."""
 
+    filled: int
     change: int
     at_ns: int
     size_bytes: int
@@ -200,7 +202,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         first, planned = _first_of_last_go(removals), len(plan.changes)
         yield
         going = first.change, max(removal.change for removal in removals)
-        restore = _Restore(plan, going, made, elsewhere=names != to_names)
+        restore = _Restore(plan, going, made, copied_at=_last_intact(removals, first) if names != to_names else 0)
         if (top := restore.find(start)) is None:
             continue
         place = to_names if top[0].is_directory else plan.file_place(request.destination, to_names, names[-1])
@@ -238,12 +240,13 @@ class _Restore:
     """Plans the return of what was removed between two changes, each inode as it was when it went.
 
     `made`: the folders that the plan makes. `brought`: all that it makes, and the folders that stand there, by the
-    numbers that they had. `elsewhere`: the files that stayed are copied too, as they were at the last removal.
+    numbers that they had. `copied_at`, unless 0: the files that stayed are copied too, as that change left them.
     """
 
-    def __init__(self, plan: Planner, changes: tuple[int, int], made: set[int], *, elsewhere: bool) -> None:
-        self._plan, self._changes, self._made, self._elsewhere = plan, changes, made, elsewhere
+    def __init__(self, plan: Planner, changes: tuple[int, int], made: set[int], *, copied_at: int) -> None:
+        self._plan, self._changes, self._made, self._copied_at = plan, changes, made, copied_at
         self._past = PastTree(plan.writer.reader, 0, store_id=plan.store.feed_id, last_change=changes[1] - 1)
+        self._intact = PastTree(plan.writer.reader, 0, store_id=plan.store.feed_id, last_change=copied_at)
         self.brought: PackedMap[int] = PackedMap()
         self._links: defaultdict[int, list[tuple[bytes, int, int]]] = defaultdict(list)  # as rows of `gone`, by folder
 
@@ -287,8 +290,9 @@ class _Restore:
     def _held(self, folder: Node) -> Iterator[tuple[bytes, _Kept | None]]:
         """The folders in a folder, what was removed from it (the last first), and the files that are copied."""
         store = self._plan.store
-        for name, node in folder_entries(self._plan.tree.list, folder.ino):
-            yield name, (node, None) if node.is_directory and node.store_id == store.feed_id else None
+        for name, node in folder_entries((self._past if self._copied_at else self._plan.tree).list, folder.ino):
+            is_folder = node.is_directory and node.store_id == store.feed_id
+            yield name, (node, None) if is_folder and committed_mode(self._plan.writer, store, node.number) else None
         rows = self._plan.writer.database.rows(
             "SELECT name, inode, change FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
             " AND change >= ?",
@@ -296,14 +300,13 @@ class _Restore:
             folder.number,
             self._changes[0],
         )
-        for name, number, _ in sorted(rows + self._links.pop(folder.number, []), key=lambda row: (row[0], -row[2])):
-            yield name, self.find(number)
-        for name, node in folder_entries(self._past.list, folder.ino) if self._elsewhere else ():
+        rows = sorted(rows + self._links.pop(folder.number, []), key=lambda row: (row[0], -row[2]))
+        yield from ((name, self.find(number)) for name, number, change in rows if change > self._copied_at)
+        for name, node in folder_entries(self._intact.list, folder.ino) if self._copied_at else ():
             if not node.is_directory:
-                yield (
-                    name,
-                    (node, self._past.content(node).to_content() if stat.S_ISREG(node.mode) else feed_pb2.Content()),
-                )
+                content = self._intact.content(node).to_content() if stat.S_ISREG(node.mode) else feed_pb2.Content()
+                yield name, (node, content)
+        yield from ((name, self.find(number)) for name, number, change in rows if change <= self._copied_at)
 
     def _bring(self, kept: _Kept, parent: int, name: bytes) -> int:
         """Make it under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
@@ -396,7 +399,7 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
     def removed(condition: str, number: int) -> list[tuple[int, _Removal]]:
         """(inode when something was removed from inside it, else 0; its removal)."""
         rows = writer.database.rows(
-            "SELECT g.inode * EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = g.inode),"
+            "SELECT g.inode * EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = g.inode), h.change,"
             " g.change, h.replaced_ns, h.size_bytes, g.change > lead(h.change, 1, (SELECT n.content_change FROM links l"
             " CROSS JOIN inodes n ON n.store = ?1 AND n.number = l.inode WHERE l.store = ?1 AND l.parent = g.parent"
             " AND l.name = g.name AND (n.mode & 61440) = 32768)) OVER (PARTITION BY g.name ORDER BY g.change)"
@@ -416,6 +419,12 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
         folders += [inode for inode, _ in found if inode]
         subfolders = f"SELECT i.number {CHILDREN} AND (i.mode & 61440) = 16384"
         folders += writer.database.column(subfolders, store.store_number, folder)
+
+
+def _last_intact(removals: Sequence[_Removal], first: _Removal) -> int:
+    """The change before the first removal that followed the last write of what went from `first` on."""
+    filled = max(one.filled for one in removals if one.change >= first.change)
+    return max(first.change, min((one.change for one in removals if one.change > filled), default=0)) - 1
 
 
 def _first_of_last_go(removals: Sequence[_Removal]) -> _Removal:

@@ -19,6 +19,7 @@ from collective.wire import feed_pb2
 PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
 
 ENTRIES_BEFORE = 16  # the removal of a name that was not a file's last is noted nowhere else: it may be the first
+RENAME_NS = 1_000_000_000  # git and mail programs rename by a link and, at once, an unlink
 _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
 
 
@@ -105,7 +106,8 @@ def _removed_names(
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
     """Names that went last from `folders`, of files that have others still, the newest first; or the `wanted` one.
 
-    Such a removal is noted in its entry alone. An entry at each step, the newest first.
+    Such a removal is noted in its entry alone. An entry at each step, the newest first. With `since_ns`, when they only
+    accompany removed files, not the old names of renames.
     """
     found: list[feed_pb2.Unlink] = []
     last_ns = 0
@@ -115,7 +117,15 @@ def _removed_names(
         for operation in reversed(operations):
             if 0 < operation.time_nanoseconds < since_ns:
                 return found
-            name = operation.unlink
+            name, link = operation.unlink, operation.link
+            if (
+                since_ns
+                and found
+                and link.inode == found[-1].inode
+                and (link.parent, link.name) != (found[-1].parent, found[-1].name)
+                and last_ns - operation.time_nanoseconds < RENAME_NS
+            ):
+                found.pop()
             if not operation.HasField("unlink") or name.parent not in folders or wanted not in (None, name.name):
                 continue
             if not _is_file(plan, name.inode):
