@@ -174,7 +174,7 @@ def _by_datastore(
                 raise
             standing.append(file)
             continue
-        if file.is_folder and not rest:
+        if file.is_folder and (not rest or _only_leads_on(side, store, file, owner)):
             standing.append(file)
             continue
         if store.feed_id not in found:
@@ -185,6 +185,14 @@ def _by_datastore(
             placed = replace(file, same_file=first if first != file.path else b"")
         found[store.feed_id][1].extend([placed])
     return list(found.values()), standing
+
+
+def _only_leads_on(side: ReadSide, store: DataStore, folder: LocalFile, owner: str) -> bool:
+    """Whether it shows in another member's DataStore only as the way to a nested one: only the owner may create it."""
+    if store.owner == side.reader.own_domain or not store.readable:
+        return False
+    there = side.reader.tree.find(folder.path, owner or None)
+    return there is not None and there.store_id is None
 
 
 @dataclass
