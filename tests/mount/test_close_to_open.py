@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from memory_library import ROOT_INO, until
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.files.open_files import OpenFiles
+from collective.mount.kernel import cache_invalidation
 from collective.mount.kernel.cache_invalidation import COMPARISONS_PER_TURN, Invalidator
 
 
@@ -28,6 +30,7 @@ async def mount(names):
         cache=cache,
         invalidator=invalidator,
         files=files,
+        release=system.release,
         getattr=lambda: system.getattr(ino),
         open=lambda: system.open(ino, os.O_RDONLY),
         change=lambda: names.replace_content(ino, b"longer", version=2),
@@ -99,3 +102,78 @@ async def test_an_idle_reader_finds_the_new_size_at_its_first_call(mount):
     await mount.invalidator._invalidate_stale(mount.files.stale())
     await until(lambda: len(mount.notes) == 2)
     assert mount.getattr().size_bytes == len(b"longer")
+
+
+async def test_pages_stay_after_an_open_that_read_nothing(mount):
+    await mount.open()
+    mount.release((await mount.open()).handle)
+    assert (await mount.open()).keep_cache
+
+
+async def test_pages_of_a_silent_home_delay_no_open_of_another_file(mount, monkeypatch):
+    monkeypatch.setattr(cache_invalidation, "BATCH_SECONDS", 0.0)
+    back, silent = threading.Event(), Invalidation(mount.ino + 1)
+    mount.invalidator.note = lambda stale: stale == silent and back.wait(10)
+    stuck = [asyncio.create_task(mount.invalidator.invalidate(silent, Invalidation(mount.ino))) for _ in range(20)]
+    mount.change()
+    await asyncio.create_task(mount.open())
+    assert not mount.invalidator.under_way(mount.ino)
+    assert not any(batch.done() for batch in stuck)
+    back.set()
+    await asyncio.gather(*stuck)
+
+
+async def test_an_open_does_not_wait_until_a_file_stops_growing(mount, names):
+    sizes = list(range(99, 9, -1))
+
+    async def grow(stale):
+        await asyncio.sleep(0)
+        if sizes:
+            names.replace_content(mount.ino, bytes(sizes.pop()), version=2)
+            mount.getattr()
+
+    await mount.open()
+    mount.files.take_back = grow
+    mount.change()
+    await mount.open()
+    assert sizes
+    await until(lambda: mount.getattr().size_bytes == 99)
+
+
+async def test_a_lock_keeps_the_content_that_has_the_withheld_size(mount):
+    reader = await mount.open()
+    mount.change()
+    size_bytes = mount.getattr().size_bytes
+    mount.files.is_locked = lambda ino: True
+    assert await mount.files.read(reader.handle, 0, size_bytes) == b"old"
+    await mount.files.stop()
+
+
+async def test_growth_is_withheld_again_after_the_last_writer(mount, names):
+    await mount.open()
+    writer = mount.files.open(names.get(mount.ino), os.O_RDWR)
+    mount.change()
+    mount.release(writer.handle)
+    names.replace_content(mount.ino, b"longer still", version=3)
+    assert mount.getattr().size_bytes == len(b"longer")
+    await mount.files.stop()
+
+
+async def test_a_mount_that_stops_sends_no_invalidation(mount):
+    await mount.open()
+    await mount.files.stop()
+    mount.change()
+    await until(lambda: mount.getattr().size_bytes == len(b"longer"))
+    assert not mount.notes
+
+
+async def test_a_file_that_is_removed_while_its_size_is_withheld_does_not_shrink(mount, names):
+    await mount.open()
+    mount.change()
+    assert not any(mount.files.stale())
+    await until(lambda: len(mount.notes) == 2)
+    names.replace_content(mount.ino, b"longer still", version=3)
+    shown_bytes = mount.getattr().size_bytes
+    names.remove(b"a")
+    assert mount.getattr().size_bytes >= shown_bytes
+    await mount.files.stop()

@@ -273,7 +273,7 @@ async def test_an_open_file_does_not_shrink_when_removed_elsewhere(home: Home) -
     await one.settled()
     await create(two, top(two), b"log", b"two", os.O_APPEND)
     await two.settled()
-    assert one.files.getattr(node.ino).size_bytes == 6
+    await until(lambda: one.files.getattr(node.ino).size_bytes == 6)
     await two.files.unlink(top(two), b"log")
     await two.settled()
     assert await one.files.read(reader.handle, 0, 6) == b"onetwo"

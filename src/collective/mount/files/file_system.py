@@ -38,7 +38,7 @@ READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: 
 
 class FileSystem:
     """One mounted tree, by inos of the names. `now` is monotonic seconds. `view` is the names as this mount shows
-    them. Reading, syncing and closing a file are the methods of `files`; reading a directory those of `listings`."""
+    them. Reading, syncing and flushing a file are the methods of `files`; reading a directory those of `listings`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class FileSystem:
         self.root_ino = view.root().ino
         self.listings = Listings(view, files, kernel_cache, now, None if changes is None else changes.is_overlaid)
         self.again = LookedUpAgain(view, files)
-        self.read, self.flush, self.release = files.read, files.flush, files.release
+        self.read, self.flush = files.read, files.flush
         self.fsync, self.fsyncdir = files.fsync, files.sync_names
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
@@ -394,12 +394,17 @@ class FileSystem:
         Raises: OSError, CollectiveError."""
         handle = self._files.handles[number]
         opened = handle.opened
+        opened.used_by(number)
         if opened.node.mode & SET_IDS:
             await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
         await self._files.write(handle, offset, data, may_append=may_append)
         self._kernel_cache.changed_here(opened.ino)
         if handle.flags & os.O_DIRECT and offset < opened.cached_end:
             await self._files.drop_old_pages(opened)
+
+    def release(self, number: int) -> None:
+        self._files.handles[number].opened.used_by(number)  # a reader's close(2) sends no flush
+        self._files.release(number)
 
     async def preallocate(self, ino: int, mode: int, offset: int, length: int) -> None:
         """fallocate(2). Raises: OSError (EOPNOTSUPP, EFBIG, …), CollectiveError (Full, …)."""

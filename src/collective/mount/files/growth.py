@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from mmap import PAGESIZE
 
+from collective.core.tasks import Tasks
 from collective.mount.files.kernel_cache import Invalidation
 
 
@@ -22,21 +23,26 @@ class Growth:
 
     ino: int
     shown_bytes: int  # no cached page has padding below this size
-    size_bytes: int = 0
-    task: asyncio.Task[None] | None = None  # runs `catch_up`
+    tasks: Tasks
+    invalidate: Callable[[Invalidation], Awaitable[None]]
+    task: asyncio.Task[None] | None = None  # one for each size: an open waits for it, and the file may grow for hours
+    _size_bytes: int = 0
 
-    def is_withheld(self, size_bytes: int) -> bool:
-        """Record the file's size; whether `catch_up` has to run before it is shown."""
-        self.size_bytes = size_bytes
-        if size_bytes < self.shown_bytes or not self.shown_bytes % PAGESIZE:
+    def withholds(self, size_bytes: int) -> bool:
+        """Record the file's size; whether pages have to be dropped before it is shown. That is started."""
+        self._size_bytes = size_bytes
+        if size_bytes <= self.shown_bytes or not self.shown_bytes % PAGESIZE:
             self.shown_bytes = size_bytes
-        return self.shown_bytes != size_bytes
+            return False
+        self.task = self.task or self.tasks.start(self._catch_up())
+        return True
 
-    async def catch_up(self, invalidate: Callable[[Invalidation], Awaitable[None]]) -> None:
+    async def _catch_up(self) -> None:
+        size_bytes = self._size_bytes
         try:
-            while self.shown_bytes != (size_bytes := self.size_bytes):
-                await invalidate(Invalidation(self.ino))
-                self.shown_bytes = min(size_bytes, self.size_bytes)
-                await invalidate(Invalidation(self.ino, attributes_only=True))  # it may have asked meanwhile
+            await self.invalidate(Invalidation(self.ino))
+            self.shown_bytes = max(self.shown_bytes, min(size_bytes, self._size_bytes))
+            await self.invalidate(Invalidation(self.ino, attributes_only=True))  # it may have asked meanwhile
         finally:
             self.task = None
+        self.withholds(self._size_bytes)

@@ -43,7 +43,7 @@ class OpenInode:
     keeps: bool = False
     pages_key: Hashable = None  # the oldest content of which the kernel may have pages; None: unknown
     changed: DirtyFile | None = None  # this mount's changes since the library's content was looked up
-    growth: Growth | None = None  # None once a program here may have changed the size
+    growth: Growth | None = None  # None while a program here may change the size
     dropping_handle: int = 0
     """The first handle whose open(2) drops the kernel's pages, until one such call has finished. The kernel drops them
     in the opening thread, without a lock: an open that kept the cache meanwhile could read parts of the old content.

@@ -54,7 +54,6 @@ KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
 REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
-INVALIDATION_SECONDS = 0.5
 DROP_SECONDS = 0.1
 """How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
 kernel's queue behind such writes: it is dropped once they are answered."""
@@ -116,18 +115,18 @@ class OpenFiles:
         await asyncio.wait({self._dropping.start(self.take_back(name))}, timeout=timeout)
 
     async def wait_for_invalidations(self, node: Node) -> bool:
-        """Whether any were under way. The wait for batches is limited: they may need a lock that the caller holds."""
+        """Whether any were under way."""
         opened = self._open.get(node.ino)
         growth = opened and (self._withheld_growth(opened, node) or opened.growth)
         if catching_up := growth and growth.task:
             await asyncio.wait({catching_up})
         if under_way := self.invalidations_of(node.ino):
-            await asyncio.wait(under_way, timeout=INVALIDATION_SECONDS)
+            await asyncio.wait(under_way)
         return bool(catching_up or under_way)
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
-        self.revalidate = None
+        self.revalidate, self.take_back = None, _nothing_cached
         await self._dropping.cancel()
 
     def is_open(self, ino: int) -> bool:
@@ -163,8 +162,8 @@ class OpenFiles:
             self._counted(handle, writing=True)
             self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
             opened.growth = None
-        elif len(opened.handles) == 1 and self._dirty(node.ino) is None:
-            opened.growth = Growth(node.ino, node.size_bytes)
+        else:
+            self._watch_growth(opened, node)
         if self._cached_keys.get(node.ino) != opened.key:
             opened.dropping_handle = number
         keeps_cache = not opened.dropping_handle
@@ -217,6 +216,7 @@ class OpenFiles:
         self._counted(handle, writing=False)
         opened.handles.discard(handle)
         if opened.handles:
+            self._watch_growth(opened)
             return
         if opened.seen == CHANGED_HERE:
             self.invalidate_pages(opened.ino)
@@ -297,7 +297,9 @@ class OpenFiles:
         if opened.seen != counter and self._dirty(node.ino) is None:
             with suppress(NotFound):
                 node = self._view.get(node.ino)
-                self._look(opened, node, counter)
+                growth = self._withheld_growth(opened, node)  # the old content stays as long as its size is shown
+                if growth is None or growth.shown_bytes != opened.node.size_bytes or self.is_locked(node.ino):
+                    self._look(opened, node, counter)
         if opened.keeps:
             opened.cached_reads += 1
             return opened.node
@@ -306,11 +308,17 @@ class OpenFiles:
 
     def _withheld_growth(self, opened: OpenInode, node: Node) -> Growth | None:
         """If the kernel must drop pages before it gets this size; that is started."""
-        growth = opened.growth
-        if growth is None or not growth.is_withheld(node.size_bytes):
-            return None
-        growth.task = growth.task or self._dropping.start(growth.catch_up(self.take_back))
-        return growth
+        return opened.growth if opened.growth and opened.growth.withholds(node.size_bytes) else None
+
+    def _watch_growth(self, opened: OpenInode, node: Node | None = None) -> None:
+        """Withhold sizes beyond the present one, unless a program may write: it would overwrite what is withheld."""
+        if opened.growth is None and not any(handle.writes for handle in opened.handles):
+            with suppress(CollectiveError):  # removed, or not readable: it grows no more
+                size_bytes = (node or self._view.get(opened.ino)).size_bytes
+                opened.growth = Growth(opened.ino, size_bytes, self._dropping, self._invalidate)
+
+    async def _invalidate(self, stale: Invalidation) -> None:
+        await self.take_back(stale)  # which `stop` replaces
 
     async def _renew_unlocked(self, opened: OpenInode) -> None:
         """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
@@ -497,6 +505,7 @@ class OpenFiles:
             opened = self._open.get(node.ino)
             if opened is not None:
                 opened.seen, opened.growth = CHANGED_HERE, None
+                self._watch_growth(opened)
             self._written.write_back.closed(node.ino)
 
     async def _held(self, node: Node) -> Node:

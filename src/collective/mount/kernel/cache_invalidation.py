@@ -12,6 +12,7 @@ from itertools import islice
 from collective.core.observe import Observer
 from collective.core.tasks import finish
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
+from collective.mount.kernel.background_limit import REQUESTS
 from collective.mount.library_interface import Names
 
 CHANGE_POLL_SECONDS = 0.5
@@ -20,10 +21,11 @@ REST_SHARE = 3.0  # … and this many times as long as the last one took: a moun
 REST_PER_OPEN_FILE_SECONDS = 0.001  # 25 times what its comparison takes
 COMPARISONS_PER_TURN = 8  # between two turns of the event loop: about 0.3 ms, which a program's request waits at most
 COMPARISONS_PER_BATCH = 256  # between two calls of a thread for what was found
+BATCH_SECONDS = 1.0  # one that takes longer waits for a silent home, or for a lock of the program that waits for it
 
-THREADS = ThreadPoolExecutor(8, "kernel-notes")
+THREADS = ThreadPoolExecutor(2 * REQUESTS, "kernel-notes")
 """A note waits while a program's request holds the folder or the page. What answers that request may need a thread too,
-so notes have their own."""
+so notes have their own. They start on demand: each request that waits for a silent home can block one."""
 
 
 @dataclass
@@ -80,7 +82,8 @@ class Invalidator:
         await self._invalidate_stale(self.kernel_cache.stale_named(set(names)))
 
     def under_way(self, ino: int) -> list[asyncio.Future[None]]:
-        """The batches that are about to invalidate this inode's attributes."""
+        """The batches that are about to invalidate this inode's attributes. Each is done after BATCH_SECONDS at
+        the latest."""
         return [
             sent for sent, batch in self._batches.items() if any(one.ino == ino and one.name is None for one in batch)
         ]
@@ -110,11 +113,16 @@ class Invalidator:
         """What is added inside is sent at the end."""
         sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         batch = self._batches[sent] = []
+        timeout = sent.get_loop().call_later(BATCH_SECONDS, self._end_waiting, sent)
         try:
             yield batch
             await self._send(batch)
         finally:
-            del self._batches[sent]
+            timeout.cancel()
+            self._end_waiting(sent)
+
+    def _end_waiting(self, sent: asyncio.Future[None]) -> None:
+        if self._batches.pop(sent, None) is not None:
             sent.set_result(None)
 
     async def _send(self, batch: list[Invalidation]) -> None:
