@@ -584,6 +584,7 @@ def test_contents_stay_readable_while_the_queue_drains(away: Away, monkeypatch: 
 def long_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every change but the first is deferred."""
     monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", 1)
+    monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", 1)
 
 
 def test_another_datastore_is_read_without_the_queue(away: Away) -> None:

@@ -85,6 +85,7 @@ class Faults:
         self.rates = {fault: choice([0, 0, 0.05, 0.2]) for fault in [*homes.away_until, "chunks", "alice", "bob"]}
         self.pause_rate = choice([0.05, 0.2, 0.7])
         monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", choice([1, 3]))
+        monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", joined_tree.ROWS_PER_LOOK)
         monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", choice([1, 4, 512]))
         monkeypatch.setattr(outbox_sender, "OPERATIONS_PER_CALL", choice([1, 4, 256]))
 

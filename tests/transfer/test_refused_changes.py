@@ -11,6 +11,7 @@ from support.writing import FOLDER, REFUSAL, World, WritingMember
 from collective.catalog import DataStore, Inline, datastores
 from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
+from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.rights import revoke
 from collective.mount.writeback.flush import expect_content
 from collective.transfer.writes.outbox_sender import OutboxSender
@@ -284,3 +285,14 @@ async def test_a_refused_file_hides_no_later_one_of_its_name(
     put(alice.catalog, b"/media/text", b"hers")
     members.flow()
     assert [read(bob, b"/media/" + name) for name in bob.names(b"/media")] == [b"hers", b"more than the quota"]
+
+
+async def test_many_refused_files_are_not_reapplied_after_each_entry(
+    media: DataStore, alice: WritingMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refused = [(await alice.make(media.feed_id, b"%d" % number), REFUSAL) for number in range(50)]
+    outbox.keep_refused(alice.catalog.writer, media.feed_id, refused, now=0.0)
+    assert len(alice.names(b"/media")) == 50
+    monkeypatch.delattr(QueuedStore, "add")
+    put(alice.catalog, b"/media/new", b"")
+    assert len(alice.names(b"/media")) == 51

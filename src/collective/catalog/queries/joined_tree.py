@@ -35,6 +35,7 @@ from collective.wire import feed_pb2, submit_pb2
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
+MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
 _Answer = TypeVar("_Answer")
 _WITH_STORES = """
@@ -309,7 +310,7 @@ class JoinedTree:
         """Whether a DataStore with rows came to be shown, or its refused changes have to be laid on anew."""
         known = self._reader.stores_at(counters.joined)
         return any(
-            queued is None or queued.is_outdated(store, is_long=self.holds_long_queue)
+            queued is None or queued.is_outdated(store, is_long=len(self._rows) > MAX_ROWS_REAPPLIED * _ROW.size)
             for feed_id, queued in self._stores.items()
             if _is_shown(store := known.get(feed_id))
         )

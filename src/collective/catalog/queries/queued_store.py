@@ -100,8 +100,8 @@ class QueuedStore:
 
     def is_outdated(self, store: DataStore, *, is_long: bool) -> bool:
         """Whether the queue has to be laid on anew: refused changes stay for long, and their overrides hide what later
-        entries do to the same names and inodes. A queue that `is_long` takes seconds, so only if a refused file may
-        have lost its place. Not while changes wait: it is laid on anew once, at its end."""
+        entries do to the same names and inodes. A queue that `is_long` would stall reads, so only if a refused file
+        may have lost its place. Not while changes wait: it is laid on anew once, at its end."""
         if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
             return True
         database = self._reader.database
