@@ -215,10 +215,37 @@ async def test_a_file_without_its_content_replaces_no_other(
     assert outbox.retry_refused(queue) == 2
     await submit(member, media, await member.make(media.feed_id, b"behind"))
     assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
-    assert outbox.retry_refused(queue) == 0, "nor when that content was discarded"
-    outbox.keep_refused(queue, media.feed_id, [(edit, REFUSAL), (rename, REFUSAL)], now=0)
-    assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
-    assert outbox.retry_refused(queue) == 0, "whatever reason the owner gave"
+    assert await retry(member, media) == ["rename"]
+    assert read(alice, b"/media/text") == b"old", "nor when that content was discarded"
+
+
+async def retry(member: WritingMember, store: DataStore) -> list[str]:
+    """The kinds of the changes that are refused again."""
+    outbox.retry_refused(member.catalog.writer)
+    await submit(member, store, member.change(set_attributes=feed_pb2.SetAttributes(inode=1)))
+    return [change.change for change in outbox.pending(member.catalog.writer)]
+
+
+@pytest.mark.parametrize("writer", ["alice", "bob"])
+@pytest.mark.parametrize("discards", [[[0, 1]], [[0], [1]], [[1], [0]]])
+async def test_a_file_that_was_shrunk_is_saved_once_its_large_contents_are_discarded(
+    members: World, media: DataStore, alice: WritingMember, writer: str, discards: list[list[int]]
+) -> None:
+    member = members.members[writer]
+    old, new = await member.make(media.feed_id, b"text", b"old"), await member.make(media.feed_id, b".text")
+    move = feed_pb2.Rename(from_parent=1, from_name=b".text", to_parent=1, to_name=b"text")
+    move.inode, move.replaced_inode = new.operation.create.inode, old.operation.create.inode
+    edits = []
+    for before, after in itertools.pairwise([b"", b"more than the quota", b"still too much", b"less"]):
+        edits.append(write(member, new, after))
+        expect_content(edits[-1].operation, move.inode, feed_pb2.Content(inline=before))
+    await submit(member, media, old, new, *edits, member.change(rename=move))
+    listed = outbox.pending(member.catalog.writer)
+    for indices in discards:
+        outbox.discard(member.catalog.writer, [listed[index].number for index in indices])
+    assert outbox.pending(member.catalog.writer) == listed[2:]
+    assert await retry(member, media) == []
+    assert (alice.names(b"/media"), read(alice, b"/media/text")) == ([b"text"], b"less")
 
 
 def unlink(member: WritingMember, file: Staged) -> Staged:
@@ -256,7 +283,7 @@ async def test_a_file_whose_link_is_refused_keeps_its_name(
     await bob.submit.submit(media.feed_id, [unlink(bob, file)], compare_and_set=True)
     assert alice.names(b"/media") == [b"old"]
     outbox.discard(bob.catalog.writer, [outbox.pending(bob.catalog.writer)[0].number])
-    assert not outbox.pending(bob.catalog.writer)
+    assert await retry(bob, media) == ["remove"]
 
 
 async def test_only_a_removal_that_a_retry_can_make_blocks_its_name(

@@ -14,7 +14,7 @@ import errno
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
 
-from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, named_places
+from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, named_places, token_of
 from collective.catalog.database.connection import Database
 from collective.catalog.queries.reader import Reader
 from collective.wire import feed_pb2, submit_pb2
@@ -24,10 +24,10 @@ Key = tuple[str | int, int | bytes]
 
 LASTING = frozenset({"create", "link", "set_content"})
 ROWS_PER_READ = 1024  # 4 MiB of inline contents
-_REASON_PREFIX = "an earlier change was refused: "
+_REASON_PREFIX = "an earlier change was refused (see `collective pending`): "
 
 
-def inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
+def _inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
     """Without the folders in which it gives or takes names."""
     named = operation.create.inode or operation.link.inode or operation.unlink.inode or operation.rename.inode
     return {named or changed_inode(operation), operation.rename.replaced_inode} - {0}
@@ -46,7 +46,7 @@ def _brings_file(operation: feed_pb2.TreeOperation) -> bool:
 
 def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
     kind = str(operation.WhichOneof("change"))
-    for inode in inodes_changed_by(operation):
+    for inode in _inodes_changed_by(operation):
         yield "inode", inode
         if kind in LASTING:
             yield kind, inode
@@ -57,7 +57,7 @@ def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
 
 
 def _needed_keys(view: CommitView | None, operation: feed_pb2.TreeOperation) -> Iterator[Key]:
-    for inode in inodes_changed_by(operation):
+    for inode in _inodes_changed_by(operation):
         yield from (("create", inode), ("inode", inode))
     for place in named_places(operation):
         yield from (("create", place[0]), place)
@@ -152,3 +152,43 @@ class QueuedRefusals:
                     for key in _blocked_keys(change.operation):
                         self._rows[key].append(number)
                 self._read_up_to = number
+
+
+class DiscardedChanges:
+    """Rewrites the preconditions of the changes that follow discarded contents and links in one DataStore's queue."""
+
+    def __init__(self) -> None:
+        self._links: dict[int, feed_pb2.ExpectedLink] = {}  # by inode
+        self._contents: dict[int, tuple[feed_pb2.ExpectedContent, feed_pb2.ExpectedContent]] = {}  # (before, after)
+
+    def note(self, operation: feed_pb2.TreeOperation) -> None:
+        """Take a discarded content or link, after `rebase`."""
+        if operation.HasField("link"):
+            link = operation.link
+            self._links[link.inode] = feed_pb2.ExpectedLink(parent=link.parent, name=link.name, inode=link.inode)
+            return
+        inode, content = operation.set_content.inode, operation.set_content.content
+        after = feed_pb2.ExpectedContent(inode=inode, version_id=content.version_id)
+        if not content.version_id:
+            after.inline_hash = token_of(content)
+        before = next((one.content for one in operation.expectations if one.content.inode == inode), after)
+        self._contents[inode] = before, after
+
+    def rebase(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Rewrite the next change in place; whether it may have changed.
+
+        What overwrites or removes a discarded content expects the one before it. What would remove the last name, or
+        replace a file by one without its content, expects the discarded change, so that the owner refuses it.
+        """
+        rename = operation.rename
+        removed = operation.unlink.inode or rename.replaced_inode
+        if lost := self._contents.pop(operation.set_content.inode, None) or self._contents.get(removed):
+            before, after = lost
+            for expectation in operation.expectations:
+                if expectation.content == after:
+                    expectation.content.CopyFrom(before)
+        if link := self._links.get(removed):
+            operation.expectations.insert(0, feed_pb2.Expectation(link=link))
+        if moved := self._contents.get(rename.inode) if removed else None:
+            operation.expectations.insert(0, feed_pb2.Expectation(content=moved[1]))
+        return bool(lost or link or moved)

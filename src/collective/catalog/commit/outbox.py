@@ -16,13 +16,14 @@ got a success long ago, and its user shall find it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from operator import itemgetter
 from typing import Protocol
 
-from collective.catalog.commit.dependencies import LASTING, inodes_changed_by, is_blocking
+from collective.catalog.commit.dependencies import LASTING, DiscardedChanges, is_blocking
 from collective.catalog.commit.preconditions import changed_inode, named_places
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
@@ -339,36 +340,30 @@ def retry_refused(writer: FeedWriter) -> int:
 
 
 def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
-    """Drop those of these changes that are refused, for good; how many there were.
-
-    A content or link takes the later renames and removals of its file with it: they would replace another file by an
-    empty one, or remove the last name.
-    """
-    database, dropped = writer.database, 0
-    first: dict[tuple[bytes, int], int] = {}  # (store, inode) -> number of its first dropped content or link
+    """Drop those of these changes that are refused, for good; how many there were. All others stay."""
+    database, kinds = writer.database, {}
     with database.change():
-        for number in sorted(numbers):
-            if row := database.row(
-                "SELECT feed_id, operation FROM staged WHERE number = ? AND state = ?", number, REFUSED
-            ):
-                dropped += database.execute(_DELETE, number)
-                operation = Change.FromString(row[1]).operation
-                if inode := operation.set_content.inode or operation.link.inode:
-                    first.setdefault((row[0], inode), number)
-        if first:
-            _drop_later_moves(writer, first)
-        if dropped:
+        for number in numbers:
+            if raw := database.value("SELECT operation FROM staged WHERE number = ? AND state = ?", number, REFUSED):
+                kinds[number] = Change.FromString(raw).operation.WhichOneof("change")
+        if built_on := {number for number, kind in kinds.items() if kind in ("link", "set_content")}:
+            _rebase_later_changes(writer, built_on)
+        for number in kinds:
+            database.execute(_DELETE, number)
+        if kinds:
             _note_queued(writer)
-        return dropped
+        return len(kinds)
 
 
-def _drop_later_moves(writer: FeedWriter, first: Mapping[tuple[bytes, int], int]) -> None:
-    query = (
-        "SELECT number, feed_id, operation FROM staged WHERE (NOT shown OR state = ?) AND number > ? ORDER BY number"
-    )
-    for rows in writer.database.batches(query, WAITING, after=(min(first.values()),), size=REFUSED_PER_PAGE):
+def _rebase_later_changes(writer: FeedWriter, discarded: set[int]) -> None:
+    stores: dict[bytes, DiscardedChanges] = defaultdict(DiscardedChanges)
+    query = "SELECT number, feed_id, operation FROM staged WHERE state <> ? AND number > ? ORDER BY number"
+    for rows in writer.database.batches(query, DONE, after=(min(discarded) - 1,), size=REFUSED_PER_PAGE):
         for number, store_id, raw in rows:
-            operation = Change.FromString(raw).operation
-            inodes = inodes_changed_by(operation) if operation.WhichOneof("change") in ("rename", "unlink") else ()
-            if any(first.get((store_id, inode), number) < number for inode in inodes):
-                writer.database.execute(_DELETE, number)
+            change = Change.FromString(raw)
+            is_rebased = stores[store_id].rebase(change.operation)
+            if number in discarded:
+                stores[store_id].note(change.operation)
+            elif is_rebased:
+                statement = "UPDATE staged SET operation = ? WHERE number = ?"
+                writer.database.execute(statement, change.SerializeToString(), number)
