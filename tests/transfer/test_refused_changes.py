@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import itertools
 
 import pytest
@@ -9,7 +11,7 @@ from support.catalogs import commit_path, operation_id, put
 from support.writing import FOLDER, REFUSAL, World, WritingMember
 
 from collective.catalog import DataStore, Inline, datastores
-from collective.catalog.commit import outbox
+from collective.catalog.commit import dependencies, outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.rights import revoke
@@ -323,3 +325,29 @@ async def test_many_refused_files_are_not_reapplied_after_each_entry(
     monkeypatch.delattr(QueuedStore, "add")
     put(alice.catalog, b"/media/new", b"")
     assert len(alice.names(b"/media")) == 51
+
+
+async def test_a_removal_can_be_repeated_after_the_clock_was_set_back(media: DataStore, bob: WritingMember) -> None:
+    await submit(bob, media, file := await bob.make(media.feed_id, b"text"))
+    refused = unlink(bob, file), submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, errno=errno.EACCES)
+    outbox.keep_refused(bob.catalog.writer, media.feed_id, [refused], now=bob.catalog.clock.wall() + 3600)
+    assert await submit(bob, media, unlink(bob, file)) == ["APPLIED"]
+
+
+async def test_a_change_depends_on_no_refusal_behind_it(media: DataStore, bob: WritingMember) -> None:
+    """So the queue looks when a change whose entry did not arrive is sent again."""
+    file, queue = await bob.make(media.feed_id, b"text"), bob.catalog.writer
+    outbox.enqueue(queue, media.feed_id, [file], now=0.0)
+    outbox.keep_refused(queue, media.feed_id, [(write(bob, file, b"1"), REFUSAL)], now=bob.catalog.clock.wall())
+    assert await submit(bob, media, file) == ["APPLIED"]
+
+
+async def test_other_tasks_run_while_refusals_are_indexed(
+    media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dependencies, "ROWS_PER_READ", 1)
+    files = [await bob.make(media.feed_id, name) for name in (b"a", b"b", b"c")]
+    outbox.keep_refused(bob.catalog.writer, media.feed_id, [(file, REFUSAL) for file in files], now=0.0)
+    asyncio.get_running_loop().call_soon((has_run := asyncio.Event()).set)
+    await bob.outbox_sender.send_independent(media.feed_id, [write(bob, files[-1], b"1")], pytest.fail)
+    assert has_run.is_set()

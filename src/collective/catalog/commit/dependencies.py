@@ -23,7 +23,8 @@ Key = tuple[str | int, int | bytes]
 """(aspect, inode number), ("size", bytes), or (inode number of a folder, name)."""
 
 LASTING = frozenset({"create", "link", "set_content"})
-ROWS_PER_READ = 1024  # 4 MiB of inline contents
+ROWS_PER_READ = 256  # 5 ms on the event loop
+CLOCK_SLACK_SECONDS = 10  # a smaller step back is waited out
 _REASON_PREFIX = "an earlier change was refused (see `collective pending`): "
 
 
@@ -108,50 +109,68 @@ class QueuedRefusals:
         """Note that a row may have been refused after later ones."""
         self._read_up_to = min(self._read_up_to, number - 1)
 
+    def read_page(self, database: Database, store_id: bytes) -> bool:
+        """Index the next refused rows; whether more may follow."""
+        refused = "FROM staged WHERE feed_id = ? AND state = 'refused'"
+        if self._rows and not database.has(f"SELECT 1 {refused} LIMIT 1", store_id):
+            self._rows.clear()
+        query = f"SELECT number, operation {refused} AND number > ? ORDER BY number LIMIT ?"
+        rows = database.rows(query, store_id, self._read_up_to, ROWS_PER_READ)
+        for number, raw in rows:
+            change = submit_pb2.StagedOperation.FromString(raw)
+            if change.refused_nanoseconds or _brings_file(change.operation):  # earlier releases store no time
+                for key in _blocked_keys(change.operation):
+                    self._rows[key].append(number)
+            self._read_up_to = number
+        return len(rows) == ROWS_PER_READ
+
     def dependents(
-        self, reader: Reader, store_id: bytes, changes: Sequence[submit_pb2.StagedOperation]
+        self, reader: Reader, store_id: bytes, changes: Sequence[submit_pb2.StagedOperation], *, now: float
     ) -> dict[int, submit_pb2.OperationOutcome]:
-        """By index, the outcomes of the changes that depend on a refused one, directly or through one of `changes`."""
-        self._update(reader.database, store_id)
+        """By index, the outcomes of the changes that depend on an indexed one, directly or through one of `changes`.
+        `now` in seconds since 1970."""
         if not self._rows:
             return {}
-        view = CommitView(reader, reader.store(store_id))
+        database, view = reader.database, CommitView(reader, reader.store(store_id))
         outcomes, batch, ids = {}, BatchRefusals(), {one.operation.id.random for one in changes}
         for index, operation in enumerate(one.operation for one in changes):
-            if outcome := batch.refusal_of(view, operation) or self._refusal_of(reader.database, view, operation, ids):
+            if outcome := batch.refusal_of(view, operation) or self._refusal_of(database, view, operation, ids, now):
                 outcomes[index] = outcome
                 batch.note(operation, outcome)
         return outcomes
 
     def _refusal_of(
-        self, database: Database, view: CommitView, operation: feed_pb2.TreeOperation, sent_again: Container[bytes]
+        self,
+        database: Database,
+        view: CommitView,
+        operation: feed_pb2.TreeOperation,
+        sent_again: Container[bytes],
+        now: float,
     ) -> submit_pb2.OperationOutcome | None:
-        """The newest row of each key decides. A mount that got no answer sends refused changes again."""
-        query = "SELECT random, reason, operation FROM staged WHERE number = ?"
+        """The newest earlier row of each key decides. A mount that got no answer sends refused changes again, and the
+        sender those whose entry did not arrive."""
+        query = (
+            "SELECT random, reason, operation, number > (SELECT number FROM staged WHERE writer = ? AND random = ?)"
+            " FROM staged WHERE number = ?"
+        )
         for key in _needed_keys(view, operation):
             numbers = self._rows.get(key, [])
             for position in reversed(range(len(numbers))):
-                if (row := database.row(query, numbers[position])) is None:
+                if (row := database.row(query, operation.id.writer, operation.id.random, numbers[position])) is None:
                     del numbers[position]
-                elif row[0] not in sent_again:
-                    refused_ns = submit_pb2.StagedOperation.FromString(row[2]).refused_nanoseconds
-                    if key[0] in LASTING or operation.time_nanoseconds < refused_ns:
-                        return _refused_after(row[1])
+                    continue
+                random, reason, raw, is_later = row
+                if random not in sent_again and not is_later:
+                    refused_ns = submit_pb2.StagedOperation.FromString(raw).refused_nanoseconds
+                    if key[0] in LASTING or _was_made_before(operation.time_nanoseconds, refused_ns, now):
+                        return _refused_after(reason)
                     break
         return None
 
-    def _update(self, database: Database, store_id: bytes) -> None:
-        refused = "FROM staged WHERE feed_id = ? AND state = 'refused'"
-        if self._rows and not database.has(f"SELECT 1 {refused} LIMIT 1", store_id):
-            self._rows.clear()
-        query = f"SELECT number, operation {refused} AND number > ? ORDER BY number"
-        for rows in database.batches(query, store_id, after=(self._read_up_to,), size=ROWS_PER_READ):
-            for number, raw in rows:
-                change = submit_pb2.StagedOperation.FromString(raw)
-                if change.refused_nanoseconds or _brings_file(change.operation):  # earlier releases store no time
-                    for key in _blocked_keys(change.operation):
-                        self._rows[key].append(number)
-                self._read_up_to = number
+
+def _was_made_before(made_ns: int, refused_ns: int, now: float) -> bool:
+    """A refusal from before the clock was set back must not block new changes until the clock has caught up."""
+    return made_ns < refused_ns and not made_ns < (now + CLOCK_SLACK_SECONDS) * 1e9 < refused_ns
 
 
 class DiscardedChanges:

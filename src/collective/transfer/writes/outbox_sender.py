@@ -280,7 +280,10 @@ class OutboxSender:
         self, store_id: bytes, operations: Sequence[Change], send: Callable[[Sequence[Change]], Awaitable[Reply]]
     ) -> Reply:
         """Refuse the operations that depend on a refused one, and `send` the others; one outcome each."""
-        refused = self._queues[store_id].refusals.dependents(self.catalog.reader, store_id, operations)
+        refusals = self._queues[store_id].refusals
+        while refusals.read_page(self.catalog.database, store_id):  # noqa: ASYNC110  # each page is work, not a poll
+            await asyncio.sleep(0)
+        refused = refusals.dependents(self.catalog.reader, store_id, operations, now=self.catalog.clock.wall())
         others = [change for index, change in enumerate(operations) if index not in refused]
         return with_refusals(await send(others) if others else Reply(), refused)
 
