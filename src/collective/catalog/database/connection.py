@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from collective.catalog.database.migrations import SCHEMA_VERSION, migrate
+from collective.catalog.database.wal_index import create_wal_index
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
@@ -268,6 +269,7 @@ def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connect
     try:
         connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         path.chmod(0o600)
+        create_wal_index(path)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute(f"PRAGMA cache_size = -{WRITER_CACHE_KIB}")
         connection.execute("PRAGMA journal_mode = WAL")
@@ -297,6 +299,7 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
         # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
         uri = f"{path.absolute().as_uri()}?mode=rw"
         connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+        create_wal_index(path)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute("PRAGMA query_only = ON")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
