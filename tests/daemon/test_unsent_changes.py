@@ -80,3 +80,16 @@ def test_a_request_to_discard_ends_with_its_command(tmp_path: Path) -> None:
         fcntl.flock(file, fcntl.LOCK_EX)
         assert record.discard_requests() == {7: request}
     assert not record.discard_requests()
+
+
+async def test_a_mount_that_cannot_write_its_list_is_not_taken_for_idle(tmp_path, monkeypatch) -> None:
+    folder, journal = await open_journal(tmp_path)
+    UnsentRecord(folder.path, "/mnt/library").write()
+    monkeypatch.setattr("collective.daemon.unsent_changes.FULL_BYTES", 1 << 62)
+    assert read_unsent(tmp_path) == []
+    journal.append_operation(STORE, feed_pb2.TreeOperation())
+    os.utime(folder.path / "unsent.json", ns=(1, 1))
+    (unsent,) = read_unsent(tmp_path)
+    assert (unsent.directory, unsent.reason) == ("/mnt/library", "the disk of the mount's journal is full")
+    await journal.close()
+    folder.release()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -28,6 +29,7 @@ FILE = "unsent.json"
 LISTED_CHANGES = 100  # of one journal; the others are counted
 DISCARD_SECONDS = 10.0  # a journal's process looks once a second, and may just be starting
 POLL_SECONDS = 0.1
+FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,13 @@ class UnsentJournal:
         remedy = next((one.hint for one in self.listed if one.hint), "")
         sender = "" if self.mounted else "the coordinator of this home sends them, as soon as it can"
         return "; ".join(filter(None, (remedy, sender)))
+
+
+class _OnFullDisk(UnsentJournal):
+    """Its process cannot rewrite the file, and so cannot report that the disk holds it up."""
+
+    reason = "the disk of the mount's journal is full"
+    hint = "make room on the disk of the home"
 
 
 class UnsentRecord:
@@ -113,6 +122,8 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
         counted = _read(journal / FILE)
         if not taken and (counted is None or _is_older(journal)):
             found.append(replace(counted or UnsentJournal(), mounted=False, changes=0))
+        elif taken and not (counted and counted.listed and counted.reason) and _is_unwritable(journal):
+            found.append(_OnFullDisk(counted.directory, counted.mounted) if counted else _OnFullDisk())
         elif counted is not None and counted.changes:
             found.append(replace(counted, mounted=counted.mounted and taken))
     return found
@@ -151,6 +162,13 @@ def discard_unsent(mounts: Path, numbers: Sequence[int]) -> int:
 
 def _request(journal: Path, number: int) -> Path:
     return journal / f"discard-{number}"
+
+
+def _is_unwritable(journal: Path) -> bool:
+    """Whether the journal's file is out of date, on a disk without room for a new one."""
+    with suppress(OSError):
+        return _is_older(journal) and shutil.disk_usage(journal).free < FULL_BYTES
+    return False
 
 
 def _is_older(journal: Path) -> bool:

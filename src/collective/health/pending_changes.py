@@ -128,10 +128,10 @@ def _journal_finding(journal: UnsentJournal) -> Finding:
         else "changes"
     )
     where = f" at {journal.directory}" if journal.directory else ""
-    verb = "is" if journal.changes == 1 else "are"
+    verb = {0: "may not be", 1: "is not"}.get(journal.changes, "are not")
     return Finding(
         "warning",
-        f"{what} made in the mount{where} {verb} not in the library: {journal.reason}",
+        f"{what} made in the mount{where} {verb} in the library: {journal.reason}",
         f"{journal.hint or 'they are sent as soon as that is possible'}; collective pending lists them",
         "changes-unsent",
         journal.directory,
