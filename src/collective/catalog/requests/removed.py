@@ -116,10 +116,8 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
             if asked.startswith(inside + b"/") or (stat.S_ISDIR(mode) and held_names(writer.reader, store, gone)):
                 rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, standing)
                 waiting += [(inside, tuple(more)) for _, *more in reversed(rows)]
-            elif (
-                not stat.S_ISLNK(mode) or was_file(stored) or is_removed_folder(stored)
-            ):  # else a link got a new target
-                yield folder, item
+            elif not stat.S_ISLNK(mode) or was_file(stored) or is_removed_folder(stored):
+                yield folder, item  # not a link that only got a new target
 
 
 def _gone_rows(
@@ -231,9 +229,8 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     )
 
 
-_Kept = tuple[
-    Node, feed_pb2.Content | None
-]  # with its content; None: it still stands, and is linked unless it is a folder
+_Kept = tuple[Node, feed_pb2.Content | None]
+"""An inode and its content; None: it still stands, and is linked unless it is a folder."""
 
 
 class _Restore:
