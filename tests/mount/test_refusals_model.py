@@ -1,4 +1,4 @@
-"""Alice refuses changes that bob's programs were told had succeeded; bob retries or discards them. In virtual time.
+"""Alice refuses changes that bob's mount has acknowledged; bob retries or discards them. In virtual time.
 
 Only the DataStore's feed reaches bob, so his mount never learns of a cause and refuses nothing itself.
 """

@@ -326,7 +326,8 @@ class FileSystem:
         Source: attr_version in the kernel's fs/fuse/inode.c.
         """
         for rounds_left in reversed(range(INVALIDATION_ROUNDS)):
-            if not (rounds_left and await self._files.wait_for_invalidations(node)):
+            has_waited = rounds_left > 0 and await self._files.wait_for_invalidations(node)
+            if not has_waited:
                 if (stale := self._kernel_cache.stale_attributes(node)) is None:
                     break
                 await self._files.take_back(stale)
@@ -394,7 +395,7 @@ class FileSystem:
         Raises: OSError, CollectiveError."""
         handle = self._files.handles[number]
         opened = handle.opened
-        opened.used_by(number)
+        opened.note_open_finished(number)
         if opened.node.mode & SET_IDS:
             await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
         await self._files.write(handle, offset, data, may_append=may_append)
@@ -403,7 +404,7 @@ class FileSystem:
             await self._files.drop_old_pages(opened)
 
     def release(self, number: int) -> None:
-        self._files.handles[number].opened.used_by(number)  # a reader's close(2) sends no flush
+        self._files.handles[number].opened.note_open_finished(number)  # a reader's close(2) sends no flush
         self._files.release(number)
 
     async def preallocate(self, ino: int, mode: int, offset: int, length: int) -> None:

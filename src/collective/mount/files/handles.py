@@ -49,7 +49,7 @@ class OpenInode:
     in the opening thread, without a lock: an open that kept the cache meanwhile could read parts of the old content.
     Source: fuse_open in the kernel's fs/fuse/file.c."""
 
-    def used_by(self, handle: int) -> None:
+    def note_open_finished(self, handle: int) -> None:
         """A request came through this handle, so its open(2) has finished."""
         if handle >= self.dropping_handle:
             self.dropping_handle = 0

@@ -182,7 +182,8 @@ class KernelCache:
         return cached[0].size_bytes if cached is not None else self._sizes_dropped.get(ino)
 
     def stale_attributes(self, node: Node) -> Invalidation | None:
-        """What the kernel has to drop if it may use older attributes of this inode."""
+        """What the kernel has to drop if it may use older attributes of this inode. The caller must send it: the
+        inode is left out of later comparisons."""
         cached = self._nodes.get(node.ino)
         has_changed = cached is not None and cached[0] is not node and _attributes(cached[0]) != _attributes(node)
         if not has_changed and self._earlier_sizes.get(node.ino, node.size_bytes) == node.size_bytes:

@@ -284,7 +284,7 @@ class OpenFiles:
                     node = self._view.get(opened.ino)
                     opened.pages_key = self._key(self._view.content(node))
                     if self._withheld_growth(opened, node):
-                        before = opened.pages_key  # that drops the pages
+                        before = opened.pages_key  # `Growth` drops the pages
             yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
 
     def as_read(self, node: Node) -> Node:
@@ -377,7 +377,7 @@ class OpenFiles:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
         handle = self.handles[number]
         opened = handle.opened
-        opened.used_by(number)
+        opened.note_open_finished(number)
         if not (direct := bool(handle.flags & os.O_DIRECT)):
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
@@ -523,7 +523,7 @@ class OpenFiles:
     def flush(self, number: int) -> None:
         """close(2). Raises: the error that the content met on its way to the library."""
         handle = self.handles[number]
-        handle.opened.used_by(number)
+        handle.opened.note_open_finished(number)
         if handle.writes and self._written is not None:
             handle.flushed = True
             self._written.write_back.closing(handle.opened.ino)
