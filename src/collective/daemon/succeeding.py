@@ -94,7 +94,9 @@ async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[
         awaited = list(recovery["awaited"]) if recovery else []
         if awaited and awaited != reported:
             reported = awaited
-            waiting(", ".join(map(member_identity, awaited)))
+            remedy = " ".join(f"--without {domain}" for domain in awaited)
+            members = ", ".join(map(member_identity, awaited))
+            waiting(f"{members} (the stolen machine has access until then; for a home that is off, add: {remedy})")
         await asyncio.sleep(LOOK_SECONDS)
 
 
