@@ -25,7 +25,7 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     film = tmp_path / "film"
     film.write_bytes(bytes(range(256)) * 40_000)
     alice.ok("datastore", "create", "/media", "--replicas", "3")
-    alice.ok("datastore", "grant", "/media", "read", "*@media.collective")
+    alice.ok("datastore", "grant", "/media", "read,write", "*@media.collective")
     alice.ok("put", film, "/media/film", "--level", "two")
     alice.ok("datastore", "create", "/notes")
     alice.ok("datastore", "grant", "/notes", "read,write", "carol@media.collective")
@@ -42,16 +42,18 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     wait_for(lambda: not carol.run("ls", "/notes").code, "carol to have the key")
     alice.stop()
     carol.ok("put", backup, "/notes/late")
+    carol.ok("put", film, "/media/late")
     assert "`collective federation purge`" in carol.ok("federation", "remove", "alice", "--now").out
     wait_for(lambda: "removed" in bob.ok("federation", "members").out, "bob to know it")
 
     before = {home.name: chunks_of(home) for home in (bob, carol)}
     assert before["bob"]
     assert before["carol"]
-    assert "/media is yours now: 1 file" in bob.ok("datastore", "adopt", "/media").out
+    assert "/media is yours now" in bob.ok("datastore", "adopt", "/media").out
     bob.ok("datastore", "set", "/media", "--replicas", "2")  # there are no three homes now
     bob.ok("put", film, "/media/again")
-    wait_for(lambda: carol.run("ls", "/media").out == "again\nfilm\n", "carol to see bob's")
+    wait_for(lambda: carol.run("ls", "/media").out == "again\nfilm\nlate\n", "carol to see bob's")
+    wait_for(lambda: not bob.run("get", "/media/late", tmp_path / "late").code, "bob to have what waited for alice")
     wait_for(lambda: has_all_copies(bob), "them to count in the new one")
     carol.ok("get", "/media/film", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == film.read_bytes()

@@ -19,7 +19,7 @@ from typing import Protocol
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, RelocatedChange
 from collective.catalog.commit.dependencies import BatchRefusals
-from collective.catalog.commit.inode_numbers import block_in_gap, leased_to, was_lost
+from collective.catalog.commit.inode_numbers import block_in_gap, usable_by, was_lost
 from collective.catalog.commit.outbox import keep_pages
 from collective.catalog.commit.preconditions import (
     NOTHING_RESERVED,
@@ -114,7 +114,7 @@ def within_rights(
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
     rights = WritersRights(writer.reader, CommitView(writer.reader, store), domain, now)
-    numbers = leased_to(writer, store.store_number, domain)
+    numbers = usable_by(writer, store, domain)
 
     def is_own(number: int) -> bool:
         return any(number in block for block in numbers)
@@ -159,7 +159,7 @@ class Batch:
         self._resolver = ConflictResolver(writer, self._view, domain, now)
         self._rights = WritersRights(writer.reader, self._view, domain, now)
         self._rules = StoreRules(writer, self._view, domain, now)
-        self._numbers = leased_to(writer, store.store_number, domain)
+        self._numbers = usable_by(writer, store, domain)
         self._new_leases: list[feed_pb2.NumberLease] = []
         self._taken: dict[bytes, Change] = {}  # by id, as they go into the feed
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken

@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.state.stores import NUMBER_GAP
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Full, Refused, Unreachable
@@ -71,6 +72,12 @@ def leased_to(writer: FeedWriter, store: int, domain: str) -> list[range]:
         "SELECT first, count FROM number_leases WHERE store = ? AND domain = ? ORDER BY first", store, domain
     )
     return [range(first, first + count) for first, count in rows]
+
+
+def usable_by(writer: FeedWriter, store: DataStore, domain: str) -> list[range]:
+    """As `leased_to`, with the blocks of the DataStore that this one adopted: queued changes come over from there."""
+    stores = store, writer.reader.find_store(store.adopts)
+    return [block for one in stores if one for block in leased_to(writer, one.store_number, domain)]
 
 
 def was_lost(writer: FeedWriter, store: int, number: int) -> bool:

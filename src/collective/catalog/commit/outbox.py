@@ -122,7 +122,7 @@ def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], no
         numbers.append(cursor.lastrowid)
         added.append(one)
     keep_pages(writer, added)
-    _note_queued(writer)
+    note_queued(writer)
     return numbers
 
 
@@ -135,7 +135,7 @@ def keep_pages(writer: FeedWriter, changes: Iterable[Change]) -> None:
     put_pages(writer, pages)
 
 
-def _note_queued(writer: FeedWriter) -> None:
+def note_queued(writer: FeedWriter) -> None:
     """Let every reader look again."""
     writer.database.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
 
@@ -210,7 +210,7 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
                     writer.database.execute(statement, DONE, outcome.reason, True, row[1], number)
                 else:
                     writer.database.execute(_DELETE, number)
-        _note_queued(writer)
+        note_queued(writer)
 
 
 def send_again(writer: FeedWriter, store_id: bytes) -> int:
@@ -323,20 +323,22 @@ def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool
 
 
 def retry_refused(writer: FeedWriter) -> int:
-    """Queue all refused changes again, in their order among the others; how many there were.
-
-    They and all later rows get new numbers, since readers of the queue read each number once.
-    """
+    """Queue all refused changes again, in their order among the others; how many there were."""
     database = writer.database
     with database.change():
         ((count, first),) = database.rows("SELECT count(*), min(number) FROM staged WHERE state = ?", REFUSED)
         if count:
-            shift = database.value("SELECT seq + 1 - ? FROM sqlite_sequence WHERE name = 'staged'", first)
-            move = "UPDATE staged SET number = number + ?, state = ?, reason = '', shown = 1 WHERE number >= ?"
-            database.execute(move, shift, WAITING, first)
-            database.execute("UPDATE sqlite_sequence SET seq = seq + ? WHERE name = 'staged'", shift)
-            _note_queued(writer)
+            database.execute("UPDATE staged SET state = ?, reason = '', shown = 1 WHERE number >= ?", WAITING, first)
+            renumber(writer, first)
         return int(count)
+
+
+def renumber(writer: FeedWriter, first: int) -> None:
+    """Give the rows from `first` on new numbers, since readers of the queue read each number once. Inside a change."""
+    shift = writer.database.value("SELECT seq + 1 - ? FROM sqlite_sequence WHERE name = 'staged'", first)
+    writer.database.execute("UPDATE staged SET number = number + ? WHERE number >= ?", shift, first)
+    writer.database.execute("UPDATE sqlite_sequence SET seq = seq + ? WHERE name = 'staged'", shift)
+    note_queued(writer)
 
 
 def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
@@ -351,7 +353,7 @@ def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
         for number in kinds:
             database.execute(_DELETE, number)
         if kinds:
-            _note_queued(writer)
+            note_queued(writer)
         return len(kinds)
 
 

@@ -25,6 +25,7 @@ from functools import partial
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
+from collective.catalog.commit.adopted_queue import adopters_with_work, follow_adoption
 from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
@@ -119,6 +120,8 @@ class OutboxSender:
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
+        for adopter in adopters_with_work(self.catalog.reader):
+            await self.catalog.change(follow_adoption, adopter)
         stores = self.catalog.reader.datastores()
         met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
         with_refused = outbox.stores_with_work(self.catalog.writer, refused=True)
