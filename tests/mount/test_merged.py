@@ -223,7 +223,9 @@ def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes, path:
     homes.tree = MergedTree(homes.carol.reader, [MergedPath(path)], homes.federation.clock)
     put(homes.bob, path + b"/film.mkv")
     homes.federation.sync()
-    assert homes.names() == ["film.mkv"]
+    put(homes.carol, path + b"/playing.mkv")
+    assert homes.names() == ["film.mkv", "playing.mkv"]
+    homes.tree.opened(playing := homes.tree.get(homes.ino("playing.mkv")))
     store = homes.bob.reader.tree.datastore_at(b"/media", "bob.media.collective")[0]
     with homes.carol.database.change() as connection:
         connection.execute("DELETE FROM keys WHERE feed_id = ?", (store.feed_id,))
@@ -231,6 +233,7 @@ def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes, path:
     put(homes.carol, path + b"/hers.mkv")
     with pytest.raises(Refused, match="has not come yet"):
         homes.names()
+    assert homes.tree.get(playing.ino) == playing
 
 
 def test_a_new_name_shows_and_a_number_from_before_is_found(homes: Homes) -> None:

@@ -465,8 +465,8 @@ class MergedTree:
         return entry
 
     def _sources(self, ino: int) -> tuple[int, ...]:
-        """The inodes of the library that stand at the path of this one."""
-        with suppress(NotFound):
+        """The inodes of the library that stand at the path of this one; none while its folder awaits a key."""
+        with suppress(NotFound, Refused):
             return self._entry(*self._place(ino)).inos
         return ()
 
