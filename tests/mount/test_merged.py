@@ -387,6 +387,18 @@ def test_a_file_that_is_replaced_during_a_listing_stays_in_it(homes: Homes, monk
     assert (listed.ino, tree.content(listed).data) == (film, b"better")
 
 
+async def test_a_friends_episode_shows_below_a_large_folder(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
+    put(homes.carol, b"/media/show/1")
+    show = homes.ino("show")
+    homes.federation.clock.advance(1)
+    put(homes.bob, b"/media/show/2")
+    homes.federation.sync()
+    homes.names("show")  # as the mount does to compare the kernel's cache
+    await homes.tree.prepare(show)
+    assert homes.names("show") == ["1", "2"]
+
+
 async def test_the_tree_is_not_searched_for_a_file_that_was_removed(
     homes: Homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

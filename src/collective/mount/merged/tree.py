@@ -140,13 +140,17 @@ class MergedTree:
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
         self._not_found = BoundedMap[int, int](MOST_NOT_FOUND)  # ino -> the change counter when its search failed
         self._forgotten = BoundedMap[int, tuple[int, bytes]](MOST_NOT_FOUND)  # the latest places: they spare a search
-        self.change_counter = reader.change_counter
+        self._large_rereads = 0
 
     def close(self) -> None:
         """End the thread that prepares folders."""
         self._thread.shutdown(cancel_futures=True)
 
     # ------------------------------------------------------------ what a mount asks
+
+    def change_counter(self) -> int:
+        """Also grows when a large folder catches up: the folders in it were made of its old entries."""
+        return self._reader.change_counter() + self._large_rereads
 
     def root(self) -> Node:
         return self.get(ROOT_INO)
@@ -299,7 +303,13 @@ class MergedTree:
     # ------------------------------------------------------------ folders
 
     async def prepare(self, ino: int) -> None:
-        """Compare a folder's names in a thread, if that is to be done; never raises."""
+        """Compare the names of a folder and of large ones above it in a thread, if that is to be done; never raises."""
+        above = ino
+        while above in self._places:
+            above = self._places[above][0]
+            if above in self._folders and self._folders[above].is_large:
+                await self.prepare(above)
+                break
         known = self._folders.get(ino)
         if known is not None and known.counter == self.change_counter():
             return
@@ -351,6 +361,7 @@ class MergedTree:
     def _keep(self, ino: int, folder: _Folder) -> _Folder:
         if (before := self._folders.get(ino)) is not None:
             self._forget(before, folder.entries)
+            self._large_rereads += before.is_large
         self._large.release(ino)
         self._small.release(ino)
         self._folders[ino] = folder
