@@ -387,6 +387,19 @@ def test_a_file_that_is_replaced_during_a_listing_stays_in_it(homes: Homes, monk
     assert (listed.ino, tree.content(listed).data) == (film, b"better")
 
 
+def test_an_open_file_keeps_its_number_when_the_one_it_replaced_is_closed(homes: Homes) -> None:
+    tree = homes.tree
+    for catalog, content in ((homes.bob, b"old"), (homes.carol, b"better")):
+        put(catalog, b"/media/Up.srt", content)
+        homes.federation.sync()
+        tree.opened(tree.get(homes.ino("Up.srt")))
+    old, new = tree._open
+    tree.closed(old)
+    assert homes.ino("Up.srt") == tree.list(tree.root().ino)[0][1].ino == new
+    tree.closed(new)
+    assert homes.ino("Up.srt") == old
+
+
 async def test_a_friends_episode_shows_below_a_large_folder(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
     put(homes.carol, b"/media/show/1")

@@ -6,7 +6,7 @@ again after a change. That takes a tenth of a second for 100,000 names: `prepare
 until it is done a large folder is shown as it was.
 
 An inode's number is made of its path, so it stays when another home's file takes the place. While a program has a file
-open the number stays with that file, as on a disk: what takes its place has another until it is closed.
+open the number stays with that file, as on a disk: what takes its place has another until both are closed.
 
 A home that is away hides nothing. Where the newer key of a DataStore has not come yet its folders cannot be listed; one
 that this home may not read is left out.
@@ -135,6 +135,7 @@ class MergedTree:
         self._chosen = BoundedMap[int, int](MOST_CHOSEN)
         self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
         self.superseded: set[int] = set()  # of those, the ones whose name leads to another home's file
+        self._last_opened: dict[int, int] = {}  # the number of a path -> that of its newest open file
         self._preparing: dict[int, asyncio.Task[None]] = {}
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
@@ -244,11 +245,13 @@ class MergedTree:
         source = self._source(node)
         if source.size_bytes != node.size_bytes:
             raise NotFound("another file has the name")  # the kernel would read it with the size of `node`
+        self._last_opened[_number(*self._place(node.ino))] = node.ino
         self._open[node.ino] = source.ino
 
     def closed(self, ino: int) -> None:
         """The last program has closed a file."""
-        self._open.pop(ino, None)
+        if self._open.pop(ino, None) and self._last_opened.get(number := _number(*self._place(ino))) == ino:
+            del self._last_opened[number]
         self.superseded.discard(ino)
 
     def open_as(self, ino: int) -> int | None:
@@ -297,7 +300,8 @@ class MergedTree:
         open. Raises: NotFound, Refused."""
         if self._open.get(ino, chosen) != chosen:
             self.superseded.add(ino)
-            self._chosen[self._free_number(ino, self._entry(*self._place(ino)))] = chosen
+            place = self._place(ino)
+            self._chosen[self._free_number(_number(*place), self._entry(*place))] = chosen
         self._chosen[ino] = chosen
 
     # ------------------------------------------------------------ folders
@@ -482,7 +486,10 @@ class MergedTree:
         return ()
 
     def _free_number(self, number: int, entry: Entry) -> int:
-        """The number of an entry's path, or the next under which no other file is open."""
+        """The number under which an entry is open, else that of its path, or the next that no open file has."""
+        last = self._last_opened.get(number, number)
+        if self._open.get(last) in entry.inos and last not in self.superseded:
+            return last
         while number in self._open and (self._open[number] not in entry.inos or number in self.superseded):
             number = _number(number, b"")
         return number
@@ -491,7 +498,7 @@ class MergedTree:
         """Numbers and entries of a folder, to be given out."""
         keys, numbers = folder.keys[start : start + count], folder.numbers[start : start + count]
         entries = [folder.entries[key] for key in keys]
-        if not self._open.keys().isdisjoint(numbers):
+        if not (self._open.keys().isdisjoint(numbers) and self._last_opened.keys().isdisjoint(numbers)):
             numbers = [*map(self._free_number, numbers, entries)]
         self._places.update(zip(numbers, zip(repeat(folder.plan.ino), keys), strict=False))
         return numbers, entries
