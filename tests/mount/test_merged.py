@@ -412,6 +412,21 @@ async def test_a_friends_episode_shows_below_a_large_folder(homes: Homes, monkey
     assert homes.names("show") == ["1", "2"]
 
 
+def test_a_folders_date_advances_with_changes_that_arrive_late(homes: Homes) -> None:
+    """Plex skips a folder with the date that it knows. Here come a file and a DataStore."""
+    homes.federation.clock.advance(1)
+    put(homes.bob, b"/media/his.mkv")
+    datastores.configure_datastore(homes.alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media/kids"))
+    homes.federation.clock.advance(1)
+    put(homes.carol, b"/media/hers.mkv")
+    for late in (homes.bob, homes.alice):
+        before = homes.tree.root()
+        homes.federation.clock.advance(1)
+        assert homes.tree.root() == before
+        homes.federation.exchange(late.own_domain.split(".")[0], "carol")
+        assert homes.tree.root().mtime_ns > before.mtime_ns
+
+
 async def test_the_tree_is_not_searched_for_a_file_that_was_removed(
     homes: Homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ MOST_NAMES = 400_000  # of large folders that are remembered, 540 bytes each
 MOST_NAMES_OF_SMALL = 200_000  # those are quick to read again
 FOLDER_NAMES = 2  # a folder takes the memory of so many names, also an empty one
 MOST_CHOSEN = 10_000
+MOST_DATES = 100_000  # of folders: 25 MB
 MOST_NOT_FOUND = 10_000  # stale handles of NFS clients: 1 MB
 _new_tuple = tuple.__new__
 NOTHING_KNOWN: Mapping[int, Node] = MappingProxyType({})
@@ -133,6 +134,8 @@ class MergedTree:
         self._folders: dict[int, _Folder] = {}
         self._large, self._small = _Budget(), _Budget()
         self._chosen = BoundedMap[int, int](MOST_CHOSEN)
+        self._dates = BoundedMap[int, tuple[int, int]](MOST_DATES)  # ino -> hash of what it unites, mtime_ns shown
+        self._leading: dict[int, builtins.list[bytes]] = {}  # renewed by `_origins`, which runs after each change
         self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
         self.superseded: set[int] = set()  # of those, the ones whose name leads to another home's file
         self._last_opened: dict[int, int] = {}  # the number of a path -> that of its newest open file
@@ -448,6 +451,7 @@ class MergedTree:
                         below = path[len(store.path) :].strip(b"/").split(b"/")
                         inside = self._inside(top, below) if store.readable else top  # which may have the folder
                         found.append(_Origin((), inside, _short(store), store.readable))
+        self._leading = _names_leading_to(found)
         return found
 
     def _awaits_key(self, store: DataStore) -> bool:
@@ -518,17 +522,19 @@ class MergedTree:
         return _file_node(ino, first)
 
     def _folder_node(self, ino: int, inos: Sequence[int], known: Mapping[int, Node] = NOTHING_KNOWN) -> Node:
-        """The first one's attributes with the latest dates: programs see by these that something came or went."""
+        """The first one's attributes with the latest dates. Scanners skip a folder with the same date as before, so a
+        change that does not advance it is dated now. A link count of 1 says that subfolders are not counted."""
         nodes = known or self._reader.tree.get_many([one for one in inos if one])
-        folders = [nodes[one] for one in inos if one in nodes]
-        if not folders:
-            return self._reader.tree.root()._replace(ino=ino)
-        return folders[0]._replace(
-            ino=ino,
-            link_count=2,
-            mtime_ns=max(folder.mtime_ns for folder in folders),
-            ctime_ns=max(folder.ctime_ns for folder in folders),
-        )
+        folders = [nodes[one] for one in inos if one in nodes] or [self._reader.tree.root()]
+        latest, ctime_ns = max(one.mtime_ns for one in folders), max(one.ctime_ns for one in folders)
+        state = hash((*self._leading.get(ino, ()), *[(one.ino, one.mtime_ns) for one in folders]))
+        state_before, date = self._dates.get(ino, (state, latest))
+        if state != state_before:
+            now = int(self._clock.wall() * 1e9)
+            date = latest if date < latest <= now else now
+        self._dates[ino] = state, date
+        ctime_ns = ctime_ns if date == latest else max(ctime_ns, date)
+        return folders[0]._replace(ino=ino, link_count=1, mtime_ns=date, ctime_ns=ctime_ns)
 
     # ------------------------------------------------------------ numbers from before a restart
 
@@ -571,6 +577,17 @@ class MergedTree:
 def _file_node(ino: int, first: Node) -> Node:
     """With one name. A folder has 50,000: a fifth of the time that _replace takes."""
     return _new_tuple(Node, (ino, *first[1:8], 1, *first[9:]))
+
+
+def _names_leading_to(origins: Sequence[_Origin]) -> dict[int, list[bytes]]:
+    """By the number of the folder that has them."""
+    found: dict[int, list[bytes]] = {}
+    for origin in origins:
+        ino = ROOT_INO
+        for name in origin.names:
+            found.setdefault(ino, []).append(name)
+            ino = _number(ino, name_key(name))
+    return found
 
 
 def _short(store: DataStore) -> bytes:
