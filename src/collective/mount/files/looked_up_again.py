@@ -39,9 +39,13 @@ class LookedUpAgain:
 
     def begin(self, thread: int) -> None:
         """The kernel got ESTALE as the answer to a request of this thread."""
-        if thread and thread not in self._found and len(self._found) < MAXIMUM_KEPT:
-            self._found[thread] = {}
-            asyncio.get_running_loop().call_later(KEPT_SECONDS, self._found.pop, thread, None)
+        if thread and len(self._found) < MAXIMUM_KEPT:
+            kept = self._found[thread] = {}
+            asyncio.get_running_loop().call_later(KEPT_SECONDS, self._expire, thread, kept)
+
+    def _expire(self, thread: int, kept: dict[int, _Found]) -> None:
+        if self._found.get(thread) is kept:  # else it belongs to a later retry
+            del self._found[thread]
 
     def keeps(self, thread: int, node: Node) -> bool:
         """Keep what a lookup of this thread found, if need be. False: it is gone already, and another has the name."""
