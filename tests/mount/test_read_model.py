@@ -256,3 +256,17 @@ async def test_the_last_of_several_holders_is_found_soon(tmp_path, faults, secon
         home.set_fault(fault)
     async with world.mounted() as reader:
         assert await read_seconds(reader, film, 0) < seconds
+
+
+@pytest.mark.parametrize(("round_trip_seconds", "fault"), [(0.001, "slow"), (0.03, "slow"), (0.03, "hung disk")])
+@in_virtual_time
+async def test_a_holder_that_is_back_overtakes_a_late_one(tmp_path, round_trip_seconds, fault):
+    world = World(tmp_path)
+    restarting, late = Home(world, round_trip_seconds), Home(world, round_trip_seconds)
+    film = world.add_file([restarting, late])
+    async with world.mounted() as reader:
+        await read_seconds(reader, film, 0)
+        restarting.set_fault("off")
+        late.set_fault(fault)
+        world.loop.call_later(5, restarting.set_fault, "")
+        assert await read_seconds(reader, film, 50) < 11

@@ -65,6 +65,21 @@ def test_a_first_read_has_time_for_the_handshakes_of_a_long_line() -> None:
     assert 4 * 0.2 < read_seconds(-10, round_trip_seconds=0.2) < 1.5
 
 
+def test_a_request_ends_when_each_holder_has_failed_although_one_is_asked_again() -> None:
+    async def ask(holder: Holder) -> None:
+        asked.append(holder.domain)
+        assert len(asked) <= 3
+        await asyncio.sleep(1 if len(asked) == 1 else 10)
+        raise Unreachable("no answer")
+
+    asked: list[str] = []
+    holders = [Mock(domain=name, patience_seconds=0.3) for name in ("alice", "carol")]
+    request = HedgedRequest(Mock(rate_of=lambda _: None), Mock(all=holders.copy), None)
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert len(runner.run(request.run(ask, AsyncMock()))) == 2
+    assert asked == ["alice", "carol", "alice"]
+
+
 async def test_a_node_that_is_down_is_named_before_the_coordinator_that_waited_for_it() -> None:
     async def read(route: NodeRoute, *wanted: object) -> None:
         raise Unreachable(f"{route.node.address} did not answer")

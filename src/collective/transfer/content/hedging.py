@@ -5,7 +5,9 @@ distant holder may wait for a full line, over which a hedge would bring all byte
 
     is silent    none of its bytes arrive (`net/data/silence`)
     is stuck     it answers much later calls (`line_rate`)
-    is slower    than one that was not asked yet (`holder_speeds`)
+    is slower    than one that is not being asked (`holder_speeds`)
+
+A holder that was unreachable may be back, so it can be the hedge again. The request fails once each holder has failed.
 
 The caller supplies the calls: nothing here touches a socket or a buffer.
 """
@@ -17,13 +19,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import TypeVar
 
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
 from collective.transfer.content.short_reads import LOOK_SECONDS
 from collective.transfer.content.version_holders import HolderTracker, VersionHolders
 from collective.transfer.content.version_pages import KnownChunk
 
 QUIET_SECONDS = 0.7  # TCP sends a lost packet again sooner, also through a router's full buffer
+RETRY_SECONDS = 2.0  # before a holder that failed is asked again: each attempt dials, and is logged
 SILENT, STUCK, SLOWER = "it is silent", "it answers only later reads", "another one is faster"
 Answer = TypeVar("Answer")
 
@@ -41,6 +44,7 @@ class HedgedRequest:
     ) -> dict[str, CollectiveError] | None:
         """None once `accept`, which gets one answer at a time, has taken one; else what was raised, by member."""
         waiting = self.holders.all()
+        holder_count = len({*waiting})
         running: dict[asyncio.Task[Answer], Holder] = {}
         failures: dict[str, CollectiveError] = {}
         reason = None  # to ask the next holder early
@@ -52,18 +56,21 @@ class HedgedRequest:
             except CollectiveError as error:
                 failures[holder.domain] = error.bare()  # else its frames keep the reader's memory
                 self.tracker.failed(holder, error, self.chunk)
+                if isinstance(error, Unreachable):
+                    waiting.append(holder)
                 return False
             return True
 
         try:
-            while waiting or running:
+            while len(failures) < holder_count:
                 if reason or not running:
                     holder = waiting.pop(0)
                     if not waiting and not running:  # no holder could overtake it: no task is needed
                         return None if await succeeds(holder, ask(holder)) else failures
                     running[asyncio.create_task(ask(holder))] = holder
-                reason = await self.wait(running, waiting)
-                if reason in (SILENT, STUCK):
+                is_retry = bool(waiting) and waiting[0].domain in failures
+                reason = await self.wait(running, waiting, RETRY_SECONDS if is_retry else 0.0)
+                if reason in (SILENT, STUCK) and not is_retry:
                     hedged.update(running.values())
                     for holder in running.values():
                         self.tracker.back_off(holder, reason)
@@ -77,11 +84,13 @@ class HedgedRequest:
                 task.cancel()
         return failures
 
-    async def wait(self, running: dict[asyncio.Task[Answer], Holder], others: list[Holder]) -> str | None:
+    async def wait(
+        self, running: dict[asyncio.Task[Answer], Holder], others: list[Holder], least_seconds: float = 0.0
+    ) -> str | None:
         """None as soon as a call has ended; else why it is time to ask the first of `others`, which it may reorder."""
         *_, last = running.values()
         asked_at = self.tracker.clock.monotonic()
-        seconds = max(holder.patience_seconds for holder in running.values()) if others else None
+        seconds = max(least_seconds, *(holder.patience_seconds for holder in running.values())) if others else None
         while not (await asyncio.wait(running, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
             if others and (reason := self._reason_to_hedge(last, asked_at, others)):
                 return reason

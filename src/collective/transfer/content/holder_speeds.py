@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from math import ceil, inf
 from typing import NamedTuple
 
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.layout import SEGMENT_BYTES, encrypted_size, segment_count
 from collective.core.tasks import Tasks, run_all
 from collective.transfer.content.holder import SMALL_SEGMENTS, Holder
@@ -25,6 +24,7 @@ from collective.transfer.content.version_pages import KnownChunk
 SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
 PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 1.0, 300.0
+PROBE_UNREACHED_SECONDS = 5.0  # such a probe measured nothing, and took nothing of the line
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_LATE_SECONDS = 3.0  # longer than a winning probe takes, unless a disk has to spin up
 PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
@@ -59,6 +59,7 @@ class HolderSpeeds:
         self._received_bytes = received_bytes
         self._speeds: dict[str, float] = {}  # by member, in bytes per second
         self._measured_at: dict[str, float] = {}
+        self._retry_at: dict[str, float] = {}  # of the members that did not answer their last probe
         self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
         self._changed_at = -inf  # when a speed halved or a probe won: the cause may be over soon
         self._samples: dict[str, _Sample] = {}
@@ -111,18 +112,22 @@ class HolderSpeeds:
             if not holders or now - probe.began < PROBE_LATE_SECONDS:
                 return
             probe.task.cancel()
-            self._measured_at[probe.domain] = now - PROBE_AGAIN_SECONDS  # due again: its disk may be awake by then
+            self._retry_at[probe.domain] = now  # its disk may be awake after the next probe
         rest_seconds = min(max((now - self._changed_at) * REST_SHARE, PROBE_SOON_SECONDS), PROBE_AGAIN_SECONDS)
-        if due := [one for one in holders if now - self._measured_at.get(one.domain, -inf) > rest_seconds]:
+        if due := [one for one in holders if now > self._due_at(one.domain, rest_seconds)]:
             holder = min(due, key=lambda one: self._measured_at.get(one.domain, -inf))
             self._measured_at[holder.domain] = now
+            self._retry_at.pop(holder.domain, None)
             task = self.tasks.start(self._probe(holder, chunk, rival))
             self._probe_running = _Probe(holder.domain, rival, now, task)
+
+    def _due_at(self, domain: str, rest_seconds: float) -> float:
+        return min(self._measured_at.get(domain, -inf) + rest_seconds, self._retry_at.get(domain, inf))
 
     async def _probe(self, holder: Holder, chunk: KnownChunk, rival: str) -> None:
         """The first round may wait for a connection and a disk. After a later one that is slow, no more is asked. What
         the holder sends to readers meanwhile counts too."""
-        with suppress(CollectiveError):
+        try:
             for part in PROBE_PARTS:
                 began, before = self._now(), self._received_bytes(holder.domain)
                 size_bytes = await _read_and_drop(holder, chunk, self._speeds[rival] * PROBE_SECONDS / part)
@@ -136,6 +141,9 @@ class HolderSpeeds:
             if self._speeds[holder.domain] > self._speeds[rival]:
                 self._changed_at = self._now()
                 self._on_faster(holder.domain)
+        except CollectiveError as error:
+            if isinstance(error, Unreachable):
+                self._retry_at[holder.domain] = self._now() + PROBE_UNREACHED_SECONDS
         self._probe_running = None
 
 
