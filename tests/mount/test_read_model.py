@@ -270,3 +270,14 @@ async def test_a_holder_that_is_back_overtakes_a_late_one(tmp_path, round_trip_s
         late.set_fault(fault)
         world.loop.call_later(5, restarting.set_fault, "")
         assert await read_seconds(reader, film, 50) < 11
+
+
+@in_virtual_time
+async def test_a_late_page_does_not_move_reads_to_a_slower_holder(tmp_path):
+    world = World(tmp_path)
+    near, distant = Home(world, 0.001), Home(world, bytes_per_second=200e3)
+    film = world.add_file([near, distant], 5 * GIB)
+    async with world.mounted() as reader:
+        await read_seconds(reader, film, 0)
+        near.set_fault("hung coordinator")
+        assert await read_seconds(reader, film, 3000) < 1

@@ -73,7 +73,9 @@ class HedgedRequest:
                 if reason in (SILENT, STUCK) and not is_retry:
                     hedged.update(running.values())
                     for holder in running.values():
-                        self.tracker.back_off(holder, reason)
+                        # a late page shows a busy coordinator, which reads with a ticket do not need
+                        if self.chunk is not None or holder.opened is None:
+                            self.tracker.back_off(holder, reason)
                 for task in [task for task in running if task.done()]:
                     if await succeeds(holder := running.pop(task), task):
                         if holder in hedged and running:  # the other one may be far slower
