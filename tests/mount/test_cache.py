@@ -95,15 +95,6 @@ def test_buffers_are_reused() -> None:
     assert len(buffers) == 2
 
 
-def test_an_abandoned_slot_leaves_with_its_buffer() -> None:
-    cache = SlotCache(16 * MIB)
-    slot = obtain(cache, "a")
-    cache.abandon(slot)
-    assert cache.peek("a") is None
-    assert cache.allocated_bytes == 0
-    assert obtain(cache, "a").buffer is not slot.buffer
-
-
 @given(
     st.lists(
         st.tuples(st.integers(0, 30), st.integers(1, 8 * MIB), st.booleans(), st.sampled_from(["pin", "unpin", "none"]))

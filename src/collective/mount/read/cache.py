@@ -37,7 +37,7 @@ class Slot:
 
     `unread_since` is when a prefetch put bytes here, or a sequential reader that is not through with them was here last
     (None: no reader is expected); `passed` says a sequential
-    reader is beyond it; an `abandoned` slot has left the cache. `fetches` belong to the fetch that fills.
+    reader is beyond it. `fetches` belong to the fetch that fills.
     """
 
     key: BlockKey
@@ -48,7 +48,6 @@ class Slot:
     pending: int = 0
     pins: int = 0
     passed: bool = False
-    abandoned: bool = False
     unread_since: float | None = None
     fetches: list[object] = field(default_factory=list)
 
@@ -103,13 +102,6 @@ class SlotCache:
         slot = Slot(key, size_bytes, buffer, memoryview(buffer)[:size_bytes])
         self._slots[key] = slot
         return slot
-
-    def abandon(self, slot: Slot) -> None:
-        """Forget the slot and never reuse its buffer: a fill that was broken off might still write into it."""
-        slot.abandoned = True
-        if self._slots.get(slot.key) is slot:
-            del self._slots[slot.key]
-            self.allocated_bytes -= len(slot.buffer)
 
     def peek(self, key: BlockKey) -> Slot | None:
         """The slot of this block, without using it."""

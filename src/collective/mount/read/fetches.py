@@ -10,7 +10,6 @@ A slow fetch counts only against readers of its own home, so a silent home takes
     bytes                 valid              them
     an error, demanded    absent             the error
     an error, ahead       absent             nothing: a reader who needs them demands them anew
-    its deadline          absent             the error; the slot is abandoned, should the fill still write into it
 """
 
 from __future__ import annotations
@@ -206,7 +205,7 @@ class Fetches:
         await asyncio.wait([fetch.done for fetch in fetches])
         for fetch in fetches:
             error = fetch.done.result()
-            if error is not None and (not fetch.ahead or slot.abandoned):
+            if error is not None and not fetch.ahead:
                 raise error.bare()
 
     async def pin(self, content: Content, index: int) -> Slot:
@@ -246,7 +245,6 @@ class Fetches:
             error = failure.bare()
         except TimeoutError:
             error = Unreachable("the bytes did not arrive before the deadline")
-            self._cache.abandon(slot)
         except Exception as failure:
             error = unexpected(self._observer, "filling a slot", failure)
         finally:
