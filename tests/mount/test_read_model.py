@@ -76,7 +76,7 @@ class Story(World):
             self.reader.close(content)
         await asyncio.sleep(60)
         reader, cache = self.reader, self.reader._cache
-        assert not any(slot.pins or slot.pending or slot.fetches for slot in cache._slots.values())
+        assert not any(slot.pins or slot.pending for slot in cache._slots.values())
         spare_bytes = sum(size * len(buffers) for size, buffers in cache._spare.items())
         assert cache.allocated_bytes == spare_bytes + sum(len(slot.buffer) for slot in cache._slots.values())
         assert not any([reader.is_fetching, reader._fetches._ahead_count, reader._fetches._all.size_bytes])

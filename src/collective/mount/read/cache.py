@@ -17,7 +17,7 @@ from __future__ import annotations
 import mmap
 from collections import OrderedDict
 from collections.abc import Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from collective.core.buffers import fresh_buffer
 from collective.core.layout import SEGMENT_BYTES
@@ -36,8 +36,7 @@ class Slot:
     """One block's plain bytes. `valid` and `pending` are masks of segments.
 
     `unread_since` is when a prefetch put bytes here, or a sequential reader that is not through with them was here last
-    (None: no reader is expected); `passed` says a sequential
-    reader is beyond it. `fetches` belong to the fetch that fills.
+    (None: no reader is expected); `passed` says a sequential reader is beyond it.
     """
 
     key: BlockKey
@@ -49,7 +48,6 @@ class Slot:
     pins: int = 0
     passed: bool = False
     unread_since: float | None = None
-    fetches: list[object] = field(default_factory=list)
 
     def segments(self, first: int, count: int) -> memoryview:
         """Where the bytes of these segments belong; the block's last segment may be short."""

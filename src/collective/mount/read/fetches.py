@@ -151,7 +151,6 @@ class Fetches:
             fetch = _Fetch(source, segment_mask(first, count), ahead, done, queues, turn)
             slot.pending |= fetch.mask
             slot.pins += 1
-            slot.fetches.append(fetch)
             for counting in queues:
                 counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
@@ -201,7 +200,7 @@ class Fetches:
 
     async def wait_for(self, slot: Slot, needed: int) -> None:
         """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""
-        fetches = [fetch for fetch in slot.fetches if isinstance(fetch, _Fetch) and fetch.mask & needed]
+        fetches = [fetch for fetch, (_, filled) in self._running.items() if filled is slot and fetch.mask & needed]
         await asyncio.wait([fetch.done for fetch in fetches])
         for fetch in fetches:
             error = fetch.done.result()
@@ -251,7 +250,6 @@ class Fetches:
             if error is not None:
                 self._observer.warning("mount.fetch_failed", ahead=fetch.ahead, reason=error.message)
             slot.pending &= ~fetch.mask
-            slot.fetches.remove(fetch)
             for queue in fetch.queues:
                 queue.remove(fetch.done)
             self._ahead_count -= fetch.ahead
@@ -273,9 +271,9 @@ class Fetches:
 
 def step_of(source: Source) -> int:
     """What is fetched at a time for a reader in order: a run, or, where the line carries less, a part of one."""
-    if source.ahead_bytes >= RUNS_UNDER_WAY * RUN_BYTES:
+    if (ahead_bytes := source.ahead_bytes) >= RUNS_UNDER_WAY * RUN_BYTES:
         return RUN_BYTES
-    return max(LEAST_STEP_BYTES, 1 << (source.ahead_bytes // STEPS_UNDER_WAY).bit_length() - 1)
+    return max(LEAST_STEP_BYTES, 1 << (ahead_bytes // STEPS_UNDER_WAY).bit_length() - 1)
 
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:
