@@ -52,7 +52,7 @@ class _Fetch:
 
 
 class Fetches:
-    """All fetches of one mount. Its owner ends the `tasks`; once `is_shut`, none begins."""
+    """All fetches of one mount. Its owner ends the `tasks`; once `shut` is set, none begins."""
 
     def __init__(self, cache: SlotCache, settings: MountSettings, observer: Observer, tasks: Tasks) -> None:
         self._cache = cache
@@ -66,7 +66,7 @@ class Fetches:
         self._now = asyncio.get_running_loop().time
         self._running: dict[_Fetch, tuple[float, Slot]] = {}  # since when, and into which slot
         self._deferred: dict[Content, None] = {}  # their read-ahead waits for a fetch to end
-        self.is_shut = False
+        self.shut = asyncio.Event()
 
     @property
     def count(self) -> int:
@@ -74,14 +74,12 @@ class Fetches:
 
     def check_open(self) -> None:
         """Raises: Unreachable once shut."""
-        if self.is_shut:
+        if self.shut.is_set():
             raise Unreachable("the mount is being unmounted")
 
     def fetch_ahead(self, content: Content) -> None:
         """Begin the fetches that the content's read-ahead asks for, as far as their number and the cache allow."""
-        if (source := content.source) is None or self.is_shut:
-            return
-        if not content.readahead.wants_more:
+        if (source := content.source) is None or not content.readahead.wants_more or self.shut.is_set():
             self._deferred.pop(content, None)
             return
         kinds = {stream.is_copy for stream in content.readahead.streams}

@@ -48,12 +48,12 @@ class ContentReader:
         self._cache = SlotCache(settings.cache_size_bytes)
         self._contents = ContentTable(settings)
         self._shares = Shares(settings.cache_size_bytes, settings.read_ahead_bytes)
-        self._retries = Retries(settings.away_seconds, observer)
         self._tasks = Tasks()
         self._short = ShortReadCache(settings.cache_size_bytes)
         self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
         self._played_at = float("-inf")  # when a large file was last read in order
         self._fetches = Fetches(self._cache, settings, observer, self._tasks)
+        self._retries = Retries(settings.away_seconds, observer, self._fetches.shut)
 
     async def __aenter__(self) -> ContentReader:
         return self
@@ -78,8 +78,7 @@ class ContentReader:
 
     async def shut(self) -> None:
         """Break off all fetches (their readers get EIO). May be repeated."""
-        self._fetches.is_shut = True
-        self._retries.shut()
+        self._fetches.shut.set()
         await asyncio.sleep(0)  # a task cancelled before its first step would settle nothing
         await self._tasks.cancel()
 
@@ -99,7 +98,7 @@ class ContentReader:
 
     def prepare(self, content: Content) -> None:
         """Ask where the content's bytes are, and for the first of them, since it will be read in a moment."""
-        if content.source is not None or self._fetches.is_shut:
+        if content.source is not None or self._fetches.shut.is_set():
             return
         if self._short.find(content, 0, content.size_bytes):  # prefetched whole, and its source forgotten since
             return
@@ -116,7 +115,7 @@ class ContentReader:
 
     def open_prefetched(self, reference: VersionReference) -> bool:
         """Verify and decrypt what `Sources.prefetch` brought of a content. False: nothing has arrived."""
-        if self._fetches.is_shut:
+        if self._fetches.shut.is_set():
             return False
         content = self._contents.acquire(reference)
         try:
@@ -137,7 +136,7 @@ class ContentReader:
             finally:
                 self._contents.release(content)
 
-        if not self._fetches.is_shut:
+        if not self._fetches.shut.is_set():
             self._tasks.start(run(self._contents.acquire(reference)))
 
     async def _read_beginning(self, content: Content, source: Source) -> None:

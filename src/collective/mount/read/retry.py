@@ -29,19 +29,15 @@ MOST_WAITING_FOR_ONE = 2  # what a program reads, and what the kernel reads ahea
 
 
 class Retries:
-    """All waiting reads of a mount. `seconds`: how long homes may be away until reads fail."""
+    """All waiting reads of a mount. `seconds`: how long homes may be away until reads fail; `shut` ends the wait."""
 
-    def __init__(self, seconds: float, observer: Observer) -> None:
+    def __init__(self, seconds: float, observer: Observer, shut: asyncio.Event) -> None:
         self._seconds = seconds
         self._observer = observer
         self.most_waiting = MOST_WAITING
         self._now = asyncio.get_running_loop().time
         self._waiting = 0
-        self._shut = asyncio.Event()
-
-    def shut(self) -> None:
-        """No home comes back any more: those that wait get the error now."""
-        self._shut.set()
+        self._shut = shut
 
     async def read(self, content: Content, stream: Stream, attempt: Callable[[], Awaitable[T]], *, direct: bool) -> T:
         """What `attempt` returns. `direct`: a read past the page cache, which is never read-ahead. Raises: Unreachable
