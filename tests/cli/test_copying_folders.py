@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import stat
@@ -444,6 +445,23 @@ def test_a_file_whose_first_name_is_blocked_is_fetched_under_its_others(
     assert (told["files"], told["failed"]) == (2, [str(tmp_path / "a")])
     assert (tmp_path / "b").read_text() == "stored"
     assert (tmp_path / "b").samefile(tmp_path / "c")
+
+
+def test_get_fetches_all_contents_onto_a_disk_without_links_modes_and_times(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As exFAT that was mounted for another user."""
+    (source / "a").write_text("stored")
+    os.link(source / "a", source / "b")
+    (source / "c").symlink_to("a")
+    library.run("put", source, "/media/in")
+    with monkeypatch.context() as exfat:
+        for call in ("link", "symlink", "chmod", "fchmod", "utime"):
+            exfat.setattr(os, call, Mock(side_effect=OSError(errno.EPERM, "")))
+        said = library.run("get", "/media/in", tmp_path / "usb", fails=True).stderr
+    assert {path.name: path.read_text() for path in (tmp_path / "usb").iterdir()} == {"a": "stored", "b": "stored"}
+    for words in ("a separate copy", f"refuses to set: {tmp_path}/usb/a and 2 more", "takes no symbolic links"):
+        assert words in said
 
 
 def test_get_names_the_links_to_folders_that_it_replaces(library: Library, source: Path, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import os
 import stat
@@ -14,8 +15,22 @@ import pytest
 from support.catalogs import TestFederation, put
 
 from collective.catalog import datastores
-from collective.core.errors import Conflict, Unreachable
-from collective.daemon.commands.fetch_file import fetch_file
+from collective.core.errors import Conflict, Misconfigured, Unreachable
+from collective.daemon.commands.fetch_file import fetch_file, writing_to
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "cause"),
+    [
+        ("Alien: Covenant", errno.ENOENT, "does not allow this name"),
+        ("R.E.M.", errno.EINVAL, "does not allow this name"),
+        ("absent/Alien: Covenant", errno.ENOENT, "No such file"),
+        ("film", errno.EFBIG, "may not be so large"),
+    ],
+)
+def test_the_refusal_of_a_usb_disk_is_explained(tmp_path: Path, name: str, number: int, cause: str) -> None:
+    with pytest.raises(Misconfigured, match=cause), writing_to(tmp_path / name):
+        raise OSError(number, os.strerror(number))
 
 
 async def test_a_file_of_another_member_runs_with_nobodys_rights(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -16,7 +17,8 @@ from blake3 import blake3
 from collective.catalog import Inline, Node
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
-from collective.core.errors import Conflict, Full, Misconfigured
+from collective.core.disk_errors import disk_error
+from collective.core.errors import Conflict, Misconfigured
 from collective.core.tasks import finish_in_thread
 from collective.transfer.content.download import Fetcher
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
@@ -26,6 +28,10 @@ SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 OWN_BITS = stat.S_IRUSR | stat.S_IWUSR
 STDOUT = 1
 PARTIAL = ".part-collective"  # other programs make .NAME.part
+UNSUPPORTED = (errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP)  # drivers differ in how they refuse links and modes
+_BAD_NAME = (errno.EINVAL, errno.EILSEQ, errno.ENOENT)  # the last is exfat-fuse's
+_NO_WINDOWS_NAME = re.compile(r'[\x00-\x1f"*:<>?\\|\udc80-\udcff]|[. ]$')
+_DISK_FAULTS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EFBIG)
 
 FileTree = JoinedTree | PastTree
 """Where names and contents come from: the library as it is, or as it was."""
@@ -38,8 +44,10 @@ async def fetch_file(
     target: Path,
     xattrs: Mapping[bytes, bytes],
     advance: Callable[[int], None],
+    on_refused: Callable[[], None] = lambda: None,
 ) -> int:
-    """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left.
+    """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left. `on_refused`
+    is called where the disk does not let this user set the mode or the time.
 
     It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
     it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt,
@@ -47,7 +55,8 @@ async def fetch_file(
     """
     content = tree.content(node)
     if isinstance(content, Inline):
-        await asyncio.to_thread(_write_inline, target, content.data, node, xattrs)
+        if not await asyncio.to_thread(_write_inline, target, content.data, node, xattrs):
+            on_refused()
         advance(len(content.data))
         return 0
     source = await fetcher.open(content)
@@ -61,12 +70,13 @@ async def fetch_file(
         await write_version(source, descriptor, start, advance, sparse=True)
         os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
         try:
-            await finish_in_thread(lambda: _complete(descriptor, node, xattrs))
+            if not await finish_in_thread(lambda: _complete(descriptor, node, xattrs)):
+                on_refused()
         except OSError:
             partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
             raise
         except asyncio.CancelledError:
-            os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
+            if_supported(lambda: os.fchmod(descriptor, OWN_BITS))  # so that it can be continued
             raise
         partial.replace(target)  # under the lock
     return start
@@ -104,14 +114,33 @@ def writing_to(target: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else Misconfigured
-        raise kind(f"cannot write {target}: {error.strerror}") from error
+        what = f"cannot write {target}"
+        if error.errno in _DISK_FAULTS:
+            raise disk_error(error, what) from error
+        if error.errno in _BAD_NAME and _NO_WINDOWS_NAME.search(target.name) and os.path.isdir(target.parent):
+            raise Misconfigured(
+                f"{what}: that disk does not allow this name",
+                'fetch it under another name: in UTF-8, without " * : < > ? \\ |, and with no dot or space at its end',
+            ) from error
+        raise Misconfigured(f"{what}: {error.strerror}") from error
 
 
-def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
+def if_supported(change: Callable[[], None]) -> bool:
+    """Whether the file system made a change. exFAT has no links, and lets only the user for whom it was mounted set
+    modes and times. Raises: OSError."""
+    try:
+        change()
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+        return False
+    return True
+
+
+def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
     with replacing(target) as partial, _open_partial(partial) as descriptor:
         write_all(descriptor, content)
-        _complete(descriptor, node, xattrs)
+        return _complete(descriptor, node, xattrs)
 
 
 @contextlib.contextmanager
@@ -146,15 +175,16 @@ def _lock(descriptor: int, partial: Path, target: Path) -> None:
             raise Conflict(f"another get is fetching {target}", "wait for it, or end it") from None
 
 
-def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
-    """Give a whole file its attributes, and make both durable. Raises: OSError."""
+def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
+    """Give a whole file its attributes, and make both durable; whether it took mode and time. Raises: OSError."""
     set_xattrs(descriptor, xattrs)
     mode = stat.S_IMODE(node.mode) & ~SET_ID_BITS
-    os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
+    has_time = if_supported(lambda: os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns)))
     if mode & OWN_BITS != OWN_BITS:
         os.fsync(descriptor)  # the long wait comes first: a read-only partial file could not be continued
-    os.fchmod(descriptor, mode)
+    has_mode = if_supported(lambda: os.fchmod(descriptor, mode))
     os.fsync(descriptor)
+    return has_time and has_mode
 
 
 def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> None:

@@ -7,6 +7,7 @@ names from the database -> folders, links -> contents, several small ones at onc
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import stat
 from collections import defaultdict
@@ -28,9 +29,11 @@ from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
     STDOUT,
+    UNSUPPORTED,
     FileTree,
     check_apart,
     fetch_file,
+    if_supported,
     replacing,
     set_xattrs,
     writing_to,
@@ -214,7 +217,15 @@ class _Copy:
                 if not isinstance(self._tree, PastTree):
                     node = self._tree.get(node.ino)  # it may have been listed hours ago
                 xattrs = self._attributes(node, target)
-                resumed = await fetch_file(self._side.fetcher, self._tree, node, target, xattrs, progress.of_file())
+                resumed = await fetch_file(
+                    self._side.fetcher,
+                    self._tree,
+                    node,
+                    target,
+                    xattrs,
+                    progress.of_file(),
+                    lambda: self._note_refused(target),
+                )
             except CollectiveError as error:
                 self._errors[node.ino] = self._result.failures.add(target, error)
                 return
@@ -223,6 +234,9 @@ class _Copy:
         self._result.resumed_bytes += resumed
         self._result.files += 1
         self._result.bytes += node.size_bytes
+
+    def _note_refused(self, target: Path) -> None:
+        self._result.left_out.add("copied without its permissions or time, which that disk refuses to set", target)
 
     def _attributes(self, node: Node, target: Path) -> Mapping[bytes, bytes]:
         """The user's own; those of the system give rights, on the machine where they were given."""
@@ -242,9 +256,11 @@ class _Copy:
             self._result.failures.add(target, self._errors[node.ino])
             return
         with self._result.failures.catching(target):
-            with replacing(target) as partial:
-                os.link(self._first_names[node.ino], partial)
-            self._result.files += 1
+            if _make_hard_link(self._first_names[node.ino], target):
+                self._result.files += 1
+            else:
+                self._result.left_out.add("a separate copy, because that disk refuses the hard link", target)
+                await self._fetch(node, target, Progress(0, lambda done, total: None))  # the total counts it once
 
     def _finish_folder(self, folder: Node, target: Path, *, is_top: bool) -> None:
         if folder.store_id is None:
@@ -257,8 +273,10 @@ class _Copy:
                 return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
             with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed
                 set_xattrs(target, self._attributes(folder, target))
-            target.chmod(stat.S_IMODE(folder.mode))
-            os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns))
+            has_mode = if_supported(lambda: target.chmod(stat.S_IMODE(folder.mode)))
+            has_time = if_supported(lambda: os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns)))
+            if not (has_mode and has_time):
+                self._note_refused(target)
 
     def _sync_names(self, destination: Path) -> None:
         """The user may remove the files from the library as soon as `get` has ended."""
@@ -287,12 +305,27 @@ def _make_folder(target: Path, *, top: bool = False) -> None:
             target.chmod(target.stat().st_mode | stat.S_IRWXU)
 
 
+def _make_hard_link(first: Path, target: Path) -> bool:
+    """False where the disk has none, or a pool has the two folders on different disks. Raises: Misconfigured, Full."""
+    try:
+        with replacing(target) as partial:
+            os.link(first, partial)
+    except Misconfigured as error:
+        if isinstance(cause := error.__cause__, OSError) and cause.errno in (*UNSUPPORTED, errno.EXDEV, errno.EMLINK):
+            return False
+        raise
+    return True
+
+
 def _make_special(node: Node, target: Path) -> None:
     """A symbolic link, a pipe or a socket. Raises: Misconfigured, Full."""
     with replacing(target) as partial:
-        if node.symlink_target is not None:
-            os.symlink(node.symlink_target, partial)
+        if (leads_to := node.symlink_target) is not None:
+            if not if_supported(lambda: os.symlink(leads_to, partial)):
+                raise Misconfigured(
+                    f"cannot write {target}: that disk takes no symbolic links", "fetch it onto another file system"
+                )
         else:
             os.mknod(partial, stat.S_IFMT(node.mode) | 0o600)
             partial.chmod(stat.S_IMODE(node.mode) & ~SET_ID_BITS)
-        os.utime(partial, ns=(node.mtime_ns, node.mtime_ns), follow_symlinks=False)
+        if_supported(lambda: os.utime(partial, ns=(node.mtime_ns, node.mtime_ns), follow_symlinks=False))
