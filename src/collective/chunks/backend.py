@@ -116,7 +116,8 @@ class Backend(Protocol):
         gets the rest first at the next call."""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
-        """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile."""
+        """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile.
+        Raises: Misconfigured where it has to be closed."""
 
     def close(self) -> None:
         """Finish pending writes and let another process open it."""

@@ -34,6 +34,7 @@ from collective.chunks.chunk_file import (
     write_chunk,
 )
 from collective.chunks.file_sync import sync_everything, syncs_as_one
+from collective.chunks.file_systems import file_system_id, fstab_mount_points, mount_point_of
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.chunks.quarantine import Quarantine
@@ -47,6 +48,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
+CREATE_ATTEMPTS = 32  # for a pool that chooses branches at random, and has one that is not mounted
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
 _TEMPORARY = re.compile(r"[0-9a-f]{64}-[0-9a-f]{8}\.[0-9a-f]{8}\.tmp")
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -59,7 +61,7 @@ class OtherDisk(Misconfigured):
 def file_system_name(path: Path) -> bytes:
     """The same for all processes of this machine that look at the same file system, and for no others. Raises:
     OSError."""
-    return f"{BOOT_ID.read_text().strip()} {path.stat().st_dev}".encode()
+    return f"{BOOT_ID.read_text().strip()} {file_system_id(path)}".encode()
 
 
 class Disk:
@@ -80,7 +82,9 @@ class Disk:
         self._committer = GroupCommitter(directory)
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
         self._temporary_ending = f".{secrets.token_hex(4)}.tmp"  # others are left from an earlier opening
+        self._mount_point = mount_point_of(directory)
         self._branches: list[Branch] = []
+        self._branch_mount_points = fstab_mount_points()  # and the branches that were seen mounted
         self._ctimes = dict.fromkeys(range(FOLDERS) if self.is_local else (), math.nan)  # listed longest ago first
         self._last_ctimes: dict[int, float] = {}  # at the last look, listed or not
         self._size_blocks = 0  # when the disks last changed
@@ -106,7 +110,7 @@ class Disk:
                 disk.close()
                 raise
         except OSError as error:
-            raise disk_error(error, f"the chunk folder {directory} cannot be opened") from error
+            raise whole_disk_error(error, f"the chunk folder {directory} cannot be opened") from error
         return disk
 
     def _prepare(self) -> None:
@@ -163,6 +167,7 @@ class Disk:
             return False
         devices = {branch.device for branch in self._branches}
         self._branches = branches_of(self.directory)
+        self._branch_mount_points |= {branch.root for branch in self._branches if os.path.ismount(branch.root)}
         with contextlib.suppress(OSError):  # a write reports it
             if not all((place / "heads").is_dir() for place in self._branch_folders()):
                 self._make_folders()
@@ -189,16 +194,25 @@ class Disk:
             marker = self.directory / MARKER
             with contextlib.suppress(FileNotFoundError, NotADirectoryError), marker.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), self._opened):
-                    return 0 if self._still_refuses() else room_bytes(self.directory, self._branches)
+                    return 0 if self._still_refuses() else self._room_bytes()
         except OSError as error:
-            refusal = disk_error(error, f"{self.directory} cannot be written to")
+            refusal = whole_disk_error(error, f"{self.directory} cannot be written to")
             if error.errno != errno.EROFS:
                 raise refusal from error
             self.ensure_ours()
             raise ReadOnlyDisk(refusal.message, refusal.hint).local() from error
         self.ensure_ours()
+        raise self._unmounted_error()
+
+    def _unmounted_error(self) -> CollectiveError:
         gone = f"the disk of {self.directory} is not mounted any more"
-        raise Misconfigured(gone, "connect it, and mount it there").local()
+        return Misconfigured(gone, "connect it, and mount it there").local()
+
+    def _room_bytes(self) -> int:
+        return room_bytes(self.directory, [branch for branch in self._branches if not self._is_unmounted(branch)])
+
+    def _is_unmounted(self, branch: Branch) -> bool:
+        return branch.root in self._branch_mount_points and not os.path.ismount(branch.root.resolve())
 
     def _still_refuses(self) -> bool:
         """Whether a pool that had no room for a file still has none, whatever free space it shows."""
@@ -241,8 +255,21 @@ class Disk:
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
+        if self.is_local:
+            self._ensure_mounted()
         self._quarantine.retry_unreadable(found)
         return []
+
+    def _ensure_mounted(self) -> None:
+        """Raises: Misconfigured once the file system has shut down or was detached. It can be neither repaired nor
+        mounted afresh while this process has files open on it."""
+        try:
+            (self.directory / MARKER).open("rb").close()
+        except OSError as error:
+            if error.errno == errno.EIO:  # no bad sector: the inode of an open file is in memory
+                raise whole_disk_error(error, f"{self.directory} cannot be read") from error
+            if not os.path.ismount(self._mount_point):
+                raise self._unmounted_error() from error
 
     # ------------------------------------------------------------ chunk files
 
@@ -281,6 +308,23 @@ class Disk:
         self._make_folders()
         return os.open(path, _NEW_FILE, 0o600)
 
+    def _create_on_mounted_disk(self, id_: bytes, path: str) -> int:
+        """A pool also writes into the bare mount point of a missing disk, which hides those files when it is back.
+        Raises: OSError, Misconfigured."""
+        for _ in range(CREATE_ATTEMPTS):
+            descriptor = self._create(id_, path)
+            for branch in filter(self._is_unmounted, self._branches):
+                if os.path.exists(branch.folder / Path(path).relative_to(self.directory)):
+                    break
+            else:
+                return descriptor
+            os.close(descriptor)
+            os.unlink(path)
+        raise Misconfigured(
+            f"the pool of {self.directory} puts new files into {branch.root}, where no disk is mounted",
+            "mount that disk, or take the branch out of the pool",
+        ).local()
+
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""
         written = []
@@ -289,8 +333,10 @@ class Disk:
             descriptor = -1
             self._files.forget(id_)  # its earlier file may have been removed while it was open
             try:
-                descriptor = self._create(id_, temporary)
+                descriptor = self._create_on_mounted_disk(id_, temporary)
                 write_chunk(descriptor, encrypted, hashes, direct=self.is_local)
+            except Misconfigured as error:
+                settle(error.bare())
             except OSError as error:
                 if descriptor >= 0:
                     with contextlib.suppress(OSError):  # emptied at the next opening
@@ -339,6 +385,14 @@ class Disk:
 
     def set_aside_count(self) -> int:
         return self._quarantine.file_count()
+
+
+def whole_disk_error(error: OSError, what: str) -> CollectiveError:
+    """As `disk_error`, with the steps that bring a file system back after an error."""
+    found = disk_error(error, what)
+    steps = {errno.EIO: "then unmount it and mount it again", errno.EROFS: "stop the node to unmount it"}
+    step = steps.get(error.errno or 0)
+    return Misconfigured(found.message, f"{found.hint}; {step}").local() if step else found
 
 
 def _make_on_all_branches(folder: Path) -> None:

@@ -363,7 +363,7 @@ class ChunkStore:
     def look(self) -> None:
         """Take over what others changed where the chunks lie; now and then, from a thread.
 
-        Raises: Misconfigured where only another opening leads to them: the disk went away and is back, or another node
+        Raises: Misconfigured where only another opening leads to them: the disk went away or shut down, or another node
         has taken the bucket.
         """
         try:

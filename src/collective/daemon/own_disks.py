@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from collective.chunks import DiskReader
-from collective.chunks.disk import BOOT_ID, MARKER, file_system_name
+from collective.chunks.disk import BOOT_ID, MARKER
 from collective.core.address import parse_address
 from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
@@ -73,7 +73,8 @@ def note_limits(home: HomeFolder, node: str, *, limits_reads: bool) -> None:
 def folder_id(folder: Path) -> bytes:
     """The same for all processes of this machine that see this very folder; empty where there is none. Blocks."""
     try:
-        return b"%s %d" % (file_system_name(folder), folder.stat().st_ino)
+        status = folder.stat()
+        return b"%s %d %d" % (BOOT_ID.read_bytes().strip(), status.st_dev, status.st_ino)
     except OSError:
         return b""
 

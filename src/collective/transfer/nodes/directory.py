@@ -10,8 +10,8 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from collective.chunks import CandidateNode, rank_nodes
+from collective.chunks.disk import whole_disk_error
 from collective.core.address import parse_address
-from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.layout import TAG_BYTES, segment_count
 from collective.core.observe import Observer
@@ -395,7 +395,7 @@ class NodeDirectory:
             if status.is_read_only and node.is_bucket:
                 node.trouble = status.last_disk_error, status.last_disk_hint
             elif status.is_read_only:
-                refusal = disk_error(OSError(errno.EROFS, ""), f"{status.storage_path} cannot be written to")
+                refusal = whole_disk_error(OSError(errno.EROFS, ""), f"{status.storage_path} cannot be written to")
                 node.trouble = refusal.message, refusal.hint
         except CollectiveError as error:
             node.status = None
