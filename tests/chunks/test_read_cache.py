@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from support.seeds import seeds
@@ -196,6 +197,31 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
     room.look_for_others()
     assert not _taken(tmp_path)
     assert not room.take(1)
+
+
+def test_nothing_is_cached_under_an_unmounted_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer learns the cause, which is not a lack of room, and the cache resumes when the disk is back."""
+    monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 0)
+    monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
+    mounted = {tmp_path}
+    monkeypatch.setattr(os.path, "ismount", mounted.__contains__)
+    room = CacheRoom(tmp_path / "cache", MIB)
+    assert room.take(1)
+    mounted.clear()
+    (tmp_path / "cache").rename(tmp_path / "away")
+    with pytest.raises(OSError, match="no disk is mounted"):
+        room.take(1)
+    assert not (tmp_path / "cache").exists()
+    mounted.add(tmp_path)
+    room.look_for_others()
+    assert room.take(1)
+
+
+def test_a_disk_that_refuses_to_set_times_caches_all_the_same(tmp_path: Path) -> None:
+    cache, sample = ReadCache(tmp_path, lambda: DAY), Sample(random.Random(1), 100)
+    with patch("os.utime", side_effect=PermissionError):
+        sample.write(cache, sample.run(0, 1))
+        assert sample.check(cache, sample.run(0, 1))
 
 
 def _taken(folder: Path) -> int:

@@ -7,15 +7,18 @@ long as they have at most a quarter.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import heapq
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from copy import copy
 from pathlib import Path
 from typing import NamedTuple
 
+from collective.chunks.file_systems import mount_point_of
 from collective.chunks.read_cache import BLOCK_BYTES, EDGES, KEPT, NEW, PAGES
 from collective.core.errors import CollectiveError
 from collective.core.sizes import GIB
@@ -76,6 +79,8 @@ class CacheRoom:
         self._until_look = 0
         self._has_room = False
         self._looked = False
+        self._mount_point = mount_point_of(folder)
+        self._error: OSError | None = None  # of the last look
 
     @property
     def is_closed(self) -> bool:
@@ -83,22 +88,27 @@ class CacheRoom:
         return self._looked and not self._has_room
 
     def take(self, size_bytes: int) -> bool:
-        """Whether so much may be written."""
+        """Whether so much may be written. Raises: OSError where the disk is unmounted, read-only or failing."""
         self._until_look -= size_bytes
-        if self._until_look < 0:
+        if self._until_look < 0 or not os.path.ismount(self._mount_point):
             self.look()
+        if self._error is not None:
+            raise copy(self._error)  # the traceback of one that is kept would grow
         return self._has_room
 
     def look_for_others(self) -> None:
-        """Give room back if other programs filled the disk."""
+        """Give room back if other programs filled the disk, and notice when it can be used again."""
         with suppress(OSError, CollectiveError):  # nothing was cached yet, or the disk is gone
-            if self._spare_bytes() < 0:
+            if self.is_closed or self._spare_bytes() < 0:
                 self.look()
 
     def look(self) -> None:
         """Look through the folder, and make room where others did not begin to."""
-        self._until_look, self._looked = self._step_bytes, True
+        self._until_look, self._looked, self._error = self._step_bytes, True, None
         try:
+            if not os.path.ismount(self._mount_point):  # the cache would fill the disk below, hidden from then on
+                self._mount_point.stat()  # a failing disk has its own error
+                raise FileNotFoundError(errno.ENOENT, "no disk is mounted", str(self._mount_point))
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             with (self._folder / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
@@ -109,7 +119,9 @@ class CacheRoom:
                     with suppress(FileNotFoundError):
                         os.unlink(file.path)
             self._has_room = allowed > 0
-        except (OSError, CollectiveError):  # the disk is gone, or fails
+        except OSError as error:
+            self._has_room, self._error = False, copy(error)
+        except CollectiveError:
             self._has_room = False
 
     def _spare_bytes(self) -> int:

@@ -120,7 +120,8 @@ class ReadCache:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             yield file
-            os.utime(file, (self._now(), self._now()))
+            with suppress(PermissionError):  # exFAT that was mounted for another user; the write has set a time
+                os.utime(file, (self._now(), self._now()))
         finally:
             os.close(file)
 
