@@ -59,9 +59,9 @@ def nested_datastores(reader: Reader, folder: Node) -> Iterator[DataStore]:
             yield store
 
 
-def unpin(writer: FeedWriter, node: Node) -> bool:
+def unpin(writer: FeedWriter, node: Node | Pinned) -> bool:
     """Remove its pin, and those that DataStores inside it inherited from it alone; False when it had no pin itself."""
-    pins = {f"{_KEY}{one.store.store_number} {one.number}": one for one in pinned(writer)}
+    pins = {_key(writer, one): one for one in pinned(writer)}
     if removed := pins.pop(_key(writer, node), None):
         explicit = [one for one in pins.values() if not one.is_inherited]
         for key, one in pins.items():
@@ -83,9 +83,9 @@ def copy_pins(writer: FeedWriter, old: DataStore, new: DataStore, numbers: Mappi
             writer.database.set_meta(key, _EXPLICIT if is_explicit else _INHERITED)
 
 
-def _key(writer: FeedWriter, node: Node) -> str:
-    assert node.store_id is not None
-    return f"{_KEY}{writer.reader.store(node.store_id).store_number} {node.number}"
+def _key(writer: FeedWriter, node: Node | Pinned) -> str:
+    store = node.store if isinstance(node, Pinned) else writer.reader.store(node.store_id or b"")
+    return f"{_KEY}{store.store_number} {node.number}"
 
 
 def pinned(writer: FeedWriter) -> list[Pinned]:

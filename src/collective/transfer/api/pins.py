@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from collective.catalog import Catalog
+from collective.catalog import Catalog, Node
 from collective.catalog.retention import pins
 from collective.catalog.retention.popular import popular_files
 from collective.core.errors import NotFound, Refused
@@ -26,24 +26,38 @@ class PinService:
         """Pin a path, or with `undo` no longer; without one only list them. Raises: NotFound, Refused."""
         if request.path:
             owner = owner_named(self.catalog.reader, request.owner)
-            try:
-                node = await asyncio.to_thread(self.catalog.reader.tree.resolve, request.path, owner)
-            except NotFound as error:
-                raise NotFound(
-                    error.message, "look with `collective ls`; what is still to come is pinned by its folder"
-                ) from error
-            if node.store_id is None or not node.readable:
-                raise Refused("only files and folders in a DataStore that this home may read can be pinned")
-            change = pins.unpin if request.undo else pins.pin
-            if await self.catalog.change(change, node) is False:
+            if not request.undo:
+                await self.catalog.change(pins.pin, await asyncio.to_thread(self._node, request.path, owner))
+            elif not await self.catalog.change(pins.unpin, await asyncio.to_thread(self._pinned, request.path, owner)):
                 raise NotFound("this path itself is not pinned", "`collective pin` lists those that are")
             self.kept.pins_changed.set()
         return await asyncio.to_thread(self._list)
 
+    def _node(self, path: bytes, owner: str | None) -> Node:
+        try:
+            node = self.catalog.reader.tree.resolve(path, owner)
+        except NotFound as error:
+            hint = "look with `collective ls`; what is still to come is pinned by its folder"
+            raise NotFound(error.message, hint) from error
+        if node.store_id is None or not node.readable:
+            raise Refused("only files and folders in a DataStore that this home may read can be pinned")
+        return node
+
+    def _pinned(self, path: bytes, owner: str | None) -> Node | pins.Pinned:
+        """A pin outlasts the right to read; then only the list of pins has its path."""
+        try:
+            return self._node(path, owner)
+        except (NotFound, Refused):
+            for one in pins.pinned(self.catalog.writer):
+                if one.path == path.rstrip(b"/") and owner in (None, one.store.owner):
+                    return one
+            raise
+
     def _list(self) -> control_pb2.PinReply:
         reply = control_pb2.PinReply()
         for one in pins.pinned(self.catalog.writer):
-            row = reply.pins.add(path=one.path, owner=one.store.owner)
+            reason = "" if one.store.readable else "this home may no longer read it; `collective unpin` frees the space"
+            row = reply.pins.add(path=one.path, owner=one.store.owner, reason=reason)
             for _, size_bytes in pins.pinned_versions(self.catalog.writer, one):
                 row.files += 1
                 row.size_bytes += size_bytes

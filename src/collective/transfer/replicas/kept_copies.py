@@ -56,7 +56,7 @@ class KeptCopies:
         """Fetch what lacks, until the pins change; the chunks that have arrived stay. `now` in monotonic seconds."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
-        counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
+        counter, pins = self.catalog.reader.change_counter(), await self._readable_pins()
         inodes = _inodes(pins)
         state = counter, inodes
         if state == self._whole or not self._search_pause.is_over(now, inodes):
@@ -73,12 +73,15 @@ class KeptCopies:
         download = asyncio.create_task(self._download(zip(pins, lacking, strict=True), now))
         try:
             while not download.done():
-                if _inodes(await asyncio.to_thread(pinned, self.catalog.writer)) != inodes:
+                if _inodes(await self._readable_pins()) != inodes:
                     return
                 await asyncio.wait([download], timeout=PINS_SECONDS)
             download.result()
         finally:
             await end_all([download])
+
+    async def _readable_pins(self) -> list[Pinned]:
+        return [one for one in await asyncio.to_thread(pinned, self.catalog.writer) if one.store.readable]
 
     async def _download(self, lacking: Iterable[tuple[Pinned, list[tuple[bytes, int]]]], now: float) -> None:
         """First the pin that lacks the fewest bytes: tonight's film does not wait for a library."""
