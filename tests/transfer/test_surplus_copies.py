@@ -18,7 +18,7 @@ from support.catalogs import TestFederation, copies_to_send, operation_id, put_v
 from support.memory import tmp_path as tmp_path
 
 from collective.admission import LeaveService, RemovalService
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, datastores, holdings, rights
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
 from collective.catalog.proofs import ExaminedMember, note_examined
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
@@ -30,6 +30,7 @@ from collective.chunks.index import ChunkIndex
 from collective.core.errors import Full, Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
 from collective.health.component_findings import lost_file_findings
+from collective.transfer.api.pins import PinService
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import rebalancing
@@ -1180,3 +1181,66 @@ async def test_a_removal_lists_only_the_files_that_depend_on_the_member(world: W
     (line,) = (line for line in reply.means if "lost" in line)
     assert "1 of your files" in line
     assert "surplus copy" in line
+
+
+def pin_at_carol(world: World, path: bytes = b"/media") -> None:
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], "carol@media.collective")
+    world.federation.sync()
+    pins.pin(world.carol.writer, world.carol.reader.tree.resolve(path))
+
+
+def revoke_from_carol(world: World) -> None:
+    rights.revoke(world.alice.writer, b"/media", [], "carol@media.collective", now=world.federation.clock.wall())
+    world.federation.sync()
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+async def test_a_pin_rests_and_can_be_removed_after_the_right_to_read_has_ended(world: World, is_file: bool) -> None:
+    path = b"/media" + is_file * f"/{world.versions[0].hex()}".encode()
+    pin_at_carol(world, path)
+    holdings.lose(world.carol.writer, [(world.store, world.versions[0])])
+    revoke_from_carol(world)
+    service = PinService(world.carol, KeptCopies(world.carol, repair := Mock(), Mock()))
+    await service.kept.tick(0.0)
+    repair.fetch.assert_not_called()
+    assert "no longer read" in (await service.pin(Mock(), control_pb2.PinRequest())).pins[0].reason
+    assert not (await service.pin(Mock(), control_pb2.PinRequest(path=path, undo=True))).pins
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+async def test_a_member_that_is_gone_keeps_a_surplus_copy_only_while_it_is_needed(world: World, replicas: int) -> None:
+    world.ask_for(2)
+    await world.place()
+    world.ask_for(replicas)
+    await world.days_pass(world.carol, 9, frozenset({ALICE}))
+    assert bool(world.disks[CAROL].chunks) == (replicas == 2)
+
+
+async def test_fewer_copies_end_the_wait_for_a_member_that_cannot_take_one(world: World) -> None:
+    put_versions(world.alice, world.store, 1, [ALICE, BOB, CAROL])
+    world.ask_for(2)
+    await Rebalancer(world.alice, lambda *wanted: [ALICE], refusing=lambda: {CAROL}).tick(0.0)
+    assert holdings.members_lacking_copies(world.alice.writer) == [BOB]
+
+
+async def test_a_host_stays_one_until_it_knows_that_its_copies_were_released(world: World) -> None:
+    world.alice.writer.choose_hosts = lambda *about: [BOB]
+    releases = [feed_pb2.Release(version_id=version) for version in world.versions]
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=releases))
+    world.federation.exchange("alice", "bob")
+    await world.days_pass(world.carol, 3)
+    assert not world.disks[CAROL].chunks
+    assert world.alice.reader.store(world.store).hosts == (BOB,)
+
+
+async def test_a_former_reader_follows_the_feed_while_it_has_copies(world: World) -> None:
+    world.alice.writer.choose_hosts = lambda *about: [BOB]
+    world.ask_for(2)
+    await world.place()
+    await world.days_pass(world.carol, 1)
+    pin_at_carol(world)
+    put_versions(world.alice, world.store, 1, [CAROL, ALICE])
+    world.federation.sync()
+    assert world.alice.reader.store(world.store).hosts == (BOB,)
+    revoke_from_carol(world)
+    assert world.alice.reader.store(world.store).hosts == (BOB, CAROL)

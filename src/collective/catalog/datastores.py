@@ -18,7 +18,7 @@ from collective.catalog.grant_paths import (
     live_datastores,
     withdraw_orphaned_grants,
 )
-from collective.catalog.holdings import holds_copies
+from collective.catalog.holdings import has_versions, holds_copies
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
 from collective.catalog.limits import change_limits, inherit_retention, limits_of
@@ -361,14 +361,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     if writer.own_feed_is_unverified() or store.is_being_adopted:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)
-    # homes that hold copies, or are to, follow the feed: it says when they may be deleted
-    there = writer.reader.active_domains()
-    placed = copy_totals(writer.reader, "domain", store_id=store.feed_id)
-    awaiting = {domain for domain, copies in placed.items() if copies.missing and domain in there}
-    held_by = [
-        one for one in store.hosts if one not in hosts and (one in awaiting or holds_copies(writer, store.feed_id, one))
-    ]
-    hosts = sorted([*hosts, *held_by])
+    hosts = sorted([*hosts, *_hosts_for_deletion(writer, store, hosts, now)])
     rotate = _has_lost_a_reader(writer, store, now)
     if list(store.hosts) == hosts and not rotate:
         return False
@@ -383,6 +376,19 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
             wraps.append(store_keys.wrap_for(store.feed_id, key, domain, wrapping_key))
     writer.publish(*wraps, definition)
     return True
+
+
+def _hosts_for_deletion(writer: FeedWriter, store: DataStore, chosen: list[str], now: float) -> set[str]:
+    """Further members that have to follow a feed, since it alone says when their copies may go: hosts and former
+    readers that have or await copies, and hosts that may have missed the release of their last."""
+    reader, feed_id = writer.reader, store.feed_id
+    others = reader.active_domains() - {writer.own_domain, *chosen}
+    if not others or not has_versions(writer, feed_id):
+        return set()
+    placed = copy_totals(reader, "domain", store_id=feed_id)
+    holding = {one for one in others if one in placed or holds_copies(writer, feed_id, one)}
+    behind = others.intersection(store.hosts) - {*reader.holders_of_entry(feed_id, reader.head(feed_id).position())}
+    return behind | (holding - reader.readers_among(holding.difference(store.hosts), feed_id, now))
 
 
 def _has_lost_a_reader(writer: FeedWriter, store: DataStore, now: float) -> bool:

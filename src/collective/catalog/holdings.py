@@ -453,21 +453,26 @@ def versions_off_target(
 
     Each with its plain bytes and the members that it is placed on, in order. Removed ones do not count, nor those that
     are `gone`, which are listed, and of those that are `full` only what they hold. A copy that lacked bytes does not.
+    What another member lacks and is too `full` for is surplus once enough others count.
     """
     replicas = writer.reader.store(store_id).replicas
     members = len(writer.reader.active_members().keys() - gone)
     too_few = f"placed < ?3 OR placed < ?9 AND p.version_id IN ({SNAPSHOT_VERSIONS})"
+    blocked = (
+        "p.domain IN (SELECT value FROM json_each(?8)) AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?1"
+        " AND c.version_id = p.version_id AND c.domain = p.domain AND NOT c.held)"
+    )
+    removed = writer.reader.removed_members()
     rows = writer.database.rows(
         # One pass in the order in which placements lie, which ends at the limit: a subquery around the groups would be
         # computed and sorted whole for each portion. Only what is off the target is looked at more closely.
         "SELECT p.version_id, (SELECT size_bytes FROM versions WHERE feed_id = ?1 AND version_id = p.version_id),"
         " count(m.domain) AS placed FROM placements p LEFT JOIN members m ON m.domain = p.domain AND NOT m.removed"
-        " AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND NOT (p.domain IN (SELECT value FROM json_each(?8))"
-        " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?1 AND c.version_id = p.version_id"
-        " AND c.domain = p.domain AND NOT c.held)) AND NOT EXISTS (SELECT 1 FROM unproven_copies u"
-        " WHERE u.domain = p.domain AND u.feed_id = ?1 AND u.version_id = p.version_id AND u.missed_at IS NOT NULL)"
-        f" WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id HAVING ({too_few} OR placed > ?5)"
-        f" AND ({too_few} OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
+        f" AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND NOT ({blocked}) AND NOT EXISTS (SELECT 1"
+        " FROM unproven_copies u WHERE u.domain = p.domain AND u.feed_id = ?1 AND u.version_id = p.version_id"
+        " AND u.missed_at IS NOT NULL) WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id"
+        f" HAVING ({too_few} OR placed >= ?5 AND count(*) FILTER (WHERE m.domain IS NULL AND p.domain <> ?6"
+        f" AND {blocked}) OR placed > ?5 AND placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
         " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
         " ON f.feed_id = v.feed_id WHERE v.feed_id = ?1 AND v.version_id = p.version_id AND NOT v.released"
         f" AND {LIVE}) ORDER BY p.version_id LIMIT ?4",
@@ -478,10 +483,9 @@ def versions_off_target(
         replicas if with_surplus else ANY_NUMBER,
         writer.own_domain,
         json.dumps(sorted(gone)),
-        json.dumps(sorted(full)),
+        json.dumps(sorted(full - removed)),
         min(SNAPSHOT_COPIES, members),
     )
-    removed = writer.reader.removed_members()
     return [
         (version, size, [one for one in writer.reader.placed_members(store_id, version) if one not in removed])
         for version, size, _ in rows

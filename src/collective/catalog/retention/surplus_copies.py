@@ -1,7 +1,7 @@
 """Copies beyond those that a DataStore asks for, as when `--replicas` was lowered.
 
     placed on too many --the owner, once enough others hold it--> not placed here any more
-        --this home, once all on whom it is placed hold it--> stated as lost
+        --this home, once enough on whom it is placed hold it--> stated as lost
         --a week of running later, while one of them still holds it--> deleted
 
 The owner alone decides who keeps a copy, and only among those that hold one: no two homes can give up each other's.
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.holdings import lose
+from collective.catalog.holdings import lose, snapshot_versions
 from collective.catalog.retention.pins import is_pinned
 from collective.wire import feed_pb2
 
@@ -36,23 +36,16 @@ def members_to_keep(
 
 
 def is_surplus_here(writer: FeedWriter, version: Version, in_step: Container[str]) -> bool:
-    """Whether a version is placed on others alone, each of them holds it, and it is not pinned here. What this home
+    """Whether a version is placed on others alone, enough of them hold it, and it is not pinned here. What this home
     wrote for another member stays: that one takes its copy from here."""
-    rows = writer.database.rows(
-        "SELECT p.domain, CASE d.owner WHEN ? THEN '' ELSE v.writer END FROM placements p"
-        " JOIN versions v USING (feed_id, version_id) JOIN datastores d USING (feed_id)"
-        " WHERE p.feed_id = ? AND p.version_id = ?",
-        writer.own_domain,
-        *version,
-    )
-    return (
-        bool(rows)
-        and all(
-            writer.own_domain not in (domain, author) and holds(writer, version, domain, in_step)
-            for domain, author in rows
-        )
-        and not is_pinned(writer, version[1])
-    )
+    own, placed, store = writer.own_domain, writer.reader.placed_members(*version), writer.reader.find_store(version[0])
+    author = writer.database.value("SELECT writer FROM versions WHERE feed_id = ? AND version_id = ?", *version)
+    if store is None or not placed or own in placed or author == own != store.owner:
+        return False
+    wanted = len(placed)
+    if wanted > store.replicas and not store.is_orphaned and version[1] not in snapshot_versions(writer):
+        wanted = store.replicas  # a member that left or was removed stays placed beside its substitute
+    return sum(holds(writer, version, one, in_step) for one in placed) >= wanted and not is_pinned(writer, version[1])
 
 
 def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[str]) -> list[Version]:
