@@ -1244,3 +1244,13 @@ async def test_a_former_reader_follows_the_feed_while_it_has_copies(world: World
     assert world.alice.reader.store(world.store).hosts == (BOB,)
     revoke_from_carol(world)
     assert world.alice.reader.store(world.store).hosts == (BOB, CAROL)
+
+
+async def test_one_copy_is_enough_of_what_a_removed_member_wrote(world: World) -> None:
+    world.versions = put_versions(world.alice, world.store, 1, [CAROL, ALICE, BOB])
+    holdings.hold(world.alice.writer, world.store, world.versions)
+    removal = feed_pb2.RemoveMember(member_domain=CAROL)
+    world.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    world.ask_for(1)
+    await world.place()
+    assert world.placed() == {(ALICE,)}

@@ -472,7 +472,8 @@ def versions_off_target(
         " FROM unproven_copies u WHERE u.domain = p.domain AND u.feed_id = ?1 AND u.version_id = p.version_id"
         " AND u.missed_at IS NOT NULL) WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id"
         f" HAVING ({too_few} OR placed >= ?5 AND count(*) FILTER (WHERE m.domain IS NULL AND p.domain <> ?6"
-        f" AND {blocked}) OR placed > ?5 AND placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
+        f" AND {blocked}) OR placed > ?5 AND placed > 1 + (SELECT writer <> ?6 AND writer NOT IN"
+        " (SELECT domain FROM members WHERE removed) FROM versions WHERE feed_id = ?1"
         " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
         " ON f.feed_id = v.feed_id WHERE v.feed_id = ?1 AND v.version_id = p.version_id AND NOT v.released"
         f" AND {LIVE}) ORDER BY p.version_id LIMIT ?4",
