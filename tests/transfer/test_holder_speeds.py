@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections import Counter
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.nodes import World, copy
@@ -73,6 +73,18 @@ async def test_the_faster_copy_is_next_while_the_writer_is_off() -> None:
     lines = Lines(carol=5, dave=50)
     await lines.read(5)
     assert lines.speeds.fastest_first(["alice", "carol", "dave"]) == ["alice", "dave", "carol"]
+
+
+async def test_a_holder_is_probed_ever_more_rarely_during_each_outage() -> None:
+    lines = Lines(alice=10, carol=0)
+    read = lines.holders[1].read = AsyncMock(wraps=lines.holders[1].read)
+    await lines.read(PROBE_AGAIN_SECONDS)
+    assert read.call_count == 6
+    lines.mbit["carol"] = 1
+    await lines.read(60)
+    lines.mbit["carol"] = read.call_count = 0
+    await lines.read(PROBE_AGAIN_SECONDS)
+    assert read.call_count > 1, "the pauses begin anew"
 
 
 async def test_a_holder_is_read_again_soon_after_a_dip() -> None:

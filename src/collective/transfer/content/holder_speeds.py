@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from math import ceil, inf
 from typing import NamedTuple
 
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.layout import SEGMENT_BYTES, encrypted_size, segment_count
 from collective.core.tasks import Tasks, run_all
@@ -24,7 +25,7 @@ from collective.transfer.content.version_pages import KnownChunk
 SAMPLE_SECONDS = 1.5
 GAP_SECONDS = 0.1  # between two waits of one sample, at most
 PROBE_SOON_SECONDS, PROBE_AGAIN_SECONDS = 1.0, 300.0
-PROBE_UNREACHED_SECONDS = 5.0  # such a probe measured nothing, and took nothing of the line
+PROBE_UNREACHED_SECONDS = 5.0  # doubled each time: the holder may be restarting, or off for days
 PROBE_SECONDS = 0.5  # what the last round of a probe would take at the speed to beat
 PROBE_LATE_SECONDS = 3.0  # longer than a winning probe takes, unless a disk has to spin up
 PROBE_PARTS = (8, 4, 2, 1)  # its rounds ask for 1/8, 1/4, 1/2 and all of that, as TCP slow start does
@@ -60,6 +61,7 @@ class HolderSpeeds:
         self._speeds: dict[str, float] = {}  # by member, in bytes per second
         self._measured_at: dict[str, float] = {}
         self._retry_at: dict[str, float] = {}  # of the members that did not answer their last probe
+        self._retry_pauses: dict[str, Backoff] = {}  # of those that were unreachable
         self._peaks: dict[str, float] = {}  # the highest speeds since each last halved
         self._changed_at = -inf  # when a speed halved or a probe won: the cause may be over soon
         self._samples: dict[str, _Sample] = {}
@@ -134,6 +136,7 @@ class HolderSpeeds:
                 seconds = max(self._now() - began, 1e-6)
                 if seconds > PROBE_SECONDS and part != PROBE_PARTS[0]:
                     break
+            self._retry_pauses.pop(holder.domain, None)
             size_bytes = max(size_bytes, self._received_bytes(holder.domain) - before)
             self._speeds[holder.domain] = size_bytes / seconds / MARGIN
             if size_bytes / seconds > self._speeds[rival] * DISTURBING_SHARE:
@@ -143,7 +146,10 @@ class HolderSpeeds:
                 self._on_faster(holder.domain)
         except CollectiveError as error:
             if isinstance(error, Unreachable):
-                self._retry_at[holder.domain] = self._now() + PROBE_UNREACHED_SECONDS
+                pauses = self._retry_pauses.setdefault(
+                    holder.domain, Backoff(PROBE_UNREACHED_SECONDS, PROBE_AGAIN_SECONDS)
+                )
+                self._retry_at[holder.domain] = self._now() + pauses.next()
         self._probe_running = None
 
 
