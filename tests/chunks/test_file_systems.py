@@ -13,8 +13,10 @@ import pytest
 
 from collective.chunks import ChunkStore, EncryptedChunk
 from collective.chunks.disk import MARKER, Disk, file_system_name
+from collective.core.disk_errors import lacks_inodes
 from collective.core.errors import Misconfigured
 from collective.core.pools import Branch
+from collective.daemon import disk_cache
 
 
 @pytest.fixture(autouse=True)
@@ -53,10 +55,28 @@ async def test_no_chunk_is_stored_in_the_bare_mount_point_of_a_branch(
             await store.put(chunk.id, chunk.encrypted)
     finally:
         await store.close()
+    store, chunk = ChunkStore.open(root, capacity_bytes=1 << 30), make_chunk(2, 300)
+    try:
+        await store.put(chunk.id, chunk.encrypted)  # a branch with chunks is in use, whatever fstab says
+    finally:
+        await store.close()
 
 
 def test_subvolumes_of_one_btrfs_share_their_space(tmp_path: Path) -> None:
     """/proc stands for a second subvolume: it has another device number."""
     assert file_system_name(tmp_path) != file_system_name(Path("/proc"))
     with patch("fcntl.ioctl", return_value=os.urandom(1024)), patch("os.statvfs", return_value=Mock(f_files=0)):
-        assert file_system_name(tmp_path) == file_system_name(Path("/proc"))
+        assert file_system_name(tmp_path) != file_system_name(Path("/proc"))  # as a pool, which passes the ioctl on
+        with patch("collective.chunks.file_systems.syncs_as_one", return_value=True):
+            assert file_system_name(tmp_path) == file_system_name(Path("/proc"))
+            reader = Mock(own_member_record=lambda: Mock(nodes=[Mock(capacity_bytes=7)]))
+            with patch.multiple(
+                disk_cache, noted_disk=lambda *_: "/proc", parse_address=Mock(), copy_totals=Mock(return_value={})
+            ):
+                assert disk_cache.promised_bytes(Mock(), reader, tmp_path) == 7
+
+
+@pytest.mark.parametrize("free_blocks", [0, 1])
+def test_a_disk_without_free_blocks_is_full_whatever_its_inodes(free_blocks: int) -> None:
+    with patch("os.statvfs", return_value=Mock(f_files=1536, f_favail=0, f_bavail=free_blocks)):
+        assert lacks_inodes("/") == bool(free_blocks)

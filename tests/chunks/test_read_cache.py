@@ -205,6 +205,7 @@ def test_nothing_is_cached_under_an_unmounted_disk(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
     mounted = {tmp_path}
     monkeypatch.setattr(os.path, "ismount", mounted.__contains__)
+    monkeypatch.setattr("collective.chunks.file_systems.file_system_id", str)
     room = CacheRoom(tmp_path / "cache", MIB)
     assert room.take(1)
     mounted.clear()
@@ -215,6 +216,24 @@ def test_nothing_is_cached_under_an_unmounted_disk(tmp_path: Path, monkeypatch: 
     mounted.add(tmp_path)
     room.look_for_others()
     assert room.take(1)
+
+
+def test_a_cache_in_a_deleted_subvolume_is_made_again(tmp_path: Path) -> None:
+    with patch("os.path.ismount", {tmp_path / "cache", Path("/")}.__contains__):
+        (tmp_path / "cache").mkdir()
+        room = CacheRoom(tmp_path / "cache", MIB)
+    (tmp_path / "cache").rmdir()
+    room.take(1)
+    assert (tmp_path / "cache").exists()
+
+
+def test_an_idle_cache_without_room_lets_its_disk_sleep(tmp_path: Path) -> None:
+    room = CacheRoom(tmp_path, MIB)
+    with patch.object(room, "_spare_bytes", return_value=1):
+        assert not room.take(1)
+        (tmp_path / "lock").unlink()
+        room.look_for_others()
+    assert not (tmp_path / "lock").exists()
 
 
 def test_a_disk_that_refuses_to_set_times_caches_all_the_same(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ class CacheRoom:
     def look_for_others(self) -> None:
         """Give room back if other programs filled the disk, and notice when it can be used again."""
         with suppress(OSError, CollectiveError):  # nothing was cached yet, or the disk is gone
-            if self.is_closed or self._spare_bytes() < 0:
+            if self._error is not None or self._spare_bytes() < 0:
                 self.look()
 
     def look(self) -> None:

@@ -115,6 +115,10 @@ class Disk:
 
     def _prepare(self) -> None:
         self._disks_changed()
+        for branch in filter(self._is_unmounted, self._branches):
+            with contextlib.suppress(OSError):
+                if any(branch.folder.glob("chunks/*/*-*[0-9]")):  # in use as a plain folder: its fstab line is stale
+                    self._branch_mount_points.discard(branch.root)
         try:
             self._make_folders()
         except OSError as error:
@@ -313,17 +317,22 @@ class Disk:
         Raises: OSError, Misconfigured."""
         for _ in range(CREATE_ATTEMPTS):
             descriptor = self._create(id_, path)
-            for branch in filter(self._is_unmounted, self._branches):
-                if os.path.exists(branch.folder / Path(path).relative_to(self.directory)):
-                    break
-            else:
+            branch = self._branch_of(id_, path)
+            if branch is None or not self._is_unmounted(branch):
                 return descriptor
+            root = branch.root
             os.close(descriptor)
             os.unlink(path)
         raise Misconfigured(
-            f"the pool of {self.directory} puts new files into {branch.root}, where no disk is mounted",
-            "mount that disk, or take the branch out of the pool",
+            f"the pool of {self.directory} puts new files into {root}, where no disk is mounted",
+            "mount that disk, or take the branch out of the pool; if it is meant to be a plain folder, "
+            "remove it from /etc/fstab and restart the node",
         ).local()
+
+    def _branch_of(self, id_: bytes, path: str) -> Branch | None:
+        """Where a pool has just created a file. It looked the name up on every branch, so no disk is woken."""
+        name = f"chunks/{id_[0]:02x}/{os.path.basename(path)}"
+        return next((branch for branch in self._branches if os.path.exists(f"{branch.folder}/{name}")), None)
 
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""

@@ -7,6 +7,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from collective.chunks.file_sync import syncs_as_one
+
 FSTAB = Path("/etc/fstab")
 _BTRFS_IOC_FS_INFO, _FS_INFO_BYTES, _UUID = 0x8400941F, 1024, slice(16, 32)  # Source: linux/btrfs.h
 
@@ -17,16 +19,22 @@ def file_system_id(folder: Path) -> str:
         if not os.statvfs(folder).f_files:  # btrfs counts no inodes
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                return fcntl.ioctl(descriptor, _BTRFS_IOC_FS_INFO, bytes(_FS_INFO_BYTES))[_UUID].hex()
+                if syncs_as_one(descriptor):  # mergerfs would pass the call on to one of its branches
+                    return fcntl.ioctl(descriptor, _BTRFS_IOC_FS_INFO, bytes(_FS_INFO_BYTES))[_UUID].hex()
             finally:
                 os.close(descriptor)
     return str(folder.stat().st_dev)
 
 
 def mount_point_of(folder: Path) -> Path:
-    """The folder need not exist. A btrfs subvolume counts as a mount."""
+    """The folder need not exist. A subvolume within its own btrfs is no mount: it may be deleted like a folder."""
     folder = folder.resolve()
-    return next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
+    for place in filter(os.path.ismount, (folder, *folder.parents)):
+        with suppress(OSError):
+            if file_system_id(place) == file_system_id(place.parent):
+                continue
+        return place
+    return Path("/")
 
 
 def fstab_mount_points() -> set[Path]:

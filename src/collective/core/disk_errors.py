@@ -81,9 +81,10 @@ def unexpected_error(error: Exception) -> CollectiveError:
 
 
 def lacks_inodes(folder: str | os.PathLike[str]) -> bool:
-    """Whether a file system can make no more files, whatever its free space; False where it counts none (btrfs)."""
+    """Whether a file system has free space but can make no more files. btrfs counts no inodes, and exfat-fuse reports
+    its free blocks as inodes."""
     try:
         figures = os.statvfs(folder)
     except OSError:
         return False
-    return figures.f_files > 0 and figures.f_favail == 0
+    return figures.f_files > 0 and figures.f_favail == 0 and figures.f_bavail > 0

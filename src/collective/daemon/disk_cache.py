@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 from collective.catalog import Reader
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.chunks.cache_room import CacheRoom
+from collective.chunks.file_systems import file_system_id
 from collective.chunks.read_cache import ReadCache
 from collective.core.address import parse_address
 from collective.core.clock import Clock
@@ -74,12 +76,12 @@ def _prepare(folder: Path) -> None:
 
 def promised_bytes(home: HomeFolder, reader: Reader, folder: Path) -> int:
     """What this home's storage nodes on the same disk may still fill. Raises: OSError."""
-    device, offered, beside = folder.stat().st_dev, 0, 0
+    file_system, offered, beside = file_system_id(folder), 0, 0
     for node in reader.own_member_record().nodes:
         offered += node.capacity_bytes
         disk = noted_disk(home, parse_address(node.address).local_part)
         with contextlib.suppress(OSError):
-            if disk and unless_hung(Path(disk), Path(disk).stat).st_dev == device:
+            if disk and unless_hung(Path(disk), partial(file_system_id, Path(disk))) == file_system:
                 beside += node.capacity_bytes
     held = sum(totals.held_bytes for totals in copy_totals(reader, "domain", domain=reader.own_domain).values())
     return max(0, beside - held * beside // offered) if beside else 0
