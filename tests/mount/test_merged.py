@@ -22,7 +22,7 @@ from collective.core.errors import NotFound, Refused, Unreachable
 from collective.mount.files.traversal import BY_NAME, by_name, in_tree
 from collective.mount.merged.listing import Listed, merge_listings, name_key
 from collective.mount.merged.nearest import NearestVersion
-from collective.mount.merged.tree import MergedPath, MergedTree
+from collective.mount.merged.tree import REREAD_SECONDS, MergedPath, MergedTree
 from collective.wire import control_pb2, feed_pb2
 
 FILE, FOLDER = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
@@ -410,6 +410,31 @@ async def test_a_friends_episode_shows_below_a_large_folder(homes: Homes, monkey
     homes.names("show")  # as the mount does to compare the kernel's cache
     await homes.tree.prepare(show)
     assert homes.names("show") == ["1", "2"]
+
+
+async def test_a_scan_rereads_a_large_folder_only_for_subfolders_that_changed(
+    homes: Homes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And now and then, for other spellings."""
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
+    put(homes.carol, b"/media/show/1")
+    tree, show, clock = homes.tree, homes.ino("show"), homes.federation.clock
+
+    async def scanned() -> list[str]:
+        await tree.prepare(tree.root().ino, b"show")
+        await tree.prepare(show)
+        return homes.names("show")
+
+    clock.advance(1)
+    put(homes.carol, b"/media/film")
+    await scanned()
+    assert homes.names() == ["show"]
+    put(homes.carol, b"/media/SHOW/2")
+    clock.advance(REREAD_SECONDS)
+    assert await scanned() == ["1", "2"]
+    move = control_pb2.MovePath(source=b"/media/show", destination=b"/media/other")
+    commit_path(homes.carol, operation_id(), move, "client@carol.media.collective")
+    assert await scanned() == ["2"]
 
 
 def test_a_folders_date_advances_with_changes_that_arrive_late(homes: Homes) -> None:

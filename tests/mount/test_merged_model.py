@@ -47,6 +47,7 @@ class Expected:
     name: bytes
     files: list[Node] = field(default_factory=list)  # of which one is read; none: a folder
     is_version: bool = False
+    spellings: set[tuple[bytes, int]] = field(default_factory=set)  # name and ino of the folders that it unites
 
 
 def oracle(home: Catalog) -> dict[Keys, Expected]:
@@ -57,6 +58,7 @@ def oracle(home: Catalog) -> dict[Keys, Expected]:
         path = (*above, key_of(name))
         first = shown.setdefault(path, Expected(name, [] if node.is_directory else [node]))
         if node.is_directory and not first.files:
+            first.spellings.add((name, node.ino))
             if deeper:
                 add(path, deeper[0], node, deeper[1:])
             else:
@@ -196,7 +198,10 @@ class Programs:
         self.listings: dict[Keys, tuple[int, int, set[bytes]]] = {}  # handle, position, and the names that must come
 
     def library_changed(self) -> None:
-        self.expected = oracle(self.homes.carol)
+        before, self.expected = self.expected, oracle(self.homes.carol)
+        for path in before.keys() & self.expected.keys():
+            if any(name != before[path].name for name, _ in self.expected[path].spellings - before[path].spellings):
+                self.homes.federation.clock.advance(merged.REREAD_SECONDS)  # another spelling may take so long to show
         self.held.update(*self.folders())
         for path, (_, _, owed) in list(self.listings.items()):
             owed.intersection_update(self.names_in(path))
@@ -212,7 +217,7 @@ class Programs:
     async def resolve(self, path: Keys) -> Node:
         node = self.files.getattr(merged.ROOT_INO)
         for key in path:
-            await self.tree.prepare(node.ino)
+            await self.tree.prepare(node.ino, key.encode())
             node = self.files.lookup(node.ino, key.encode())
         if not any(path[: len(one.path)] == one.path for one in self.opened):
             assert self.numbers.setdefault(path, node.ino) == node.ino

@@ -151,7 +151,8 @@ class Preparation:
     opened, which may raise ESTALE. `list` without attributes. And what is called when the first program opens a file,
     and when the last has closed it."""
 
-    folder: Callable[[int], Awaitable[None]]
+    folder: Callable[[int, bytes], Awaitable[None]]
+    """Takes the name that will be looked up, an empty one before a listing."""
     file: Callable[[int], Awaitable[None]]
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
     opened: Callable[[Node], None]

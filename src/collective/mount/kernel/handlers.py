@@ -158,7 +158,7 @@ class Operations(pyfuse3.Operations):
     async def lookup(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         parent = self._ino(parent_inode)
         if self._files.preparation is not None:
-            await self._files.preparation.folder(parent)
+            await self._files.preparation.folder(parent, name)
         return self._attributes(self._files.lookup(parent, name, ctx.pid))
 
     @_at_once
@@ -290,7 +290,7 @@ class Operations(pyfuse3.Operations):
     @_in_time
     async def opendir(self, inode: int, ctx: object) -> int:
         if self._files.preparation is not None:
-            await self._files.preparation.folder(self._ino(inode))
+            await self._files.preparation.folder(self._ino(inode), b"")
         return self._files.opendir(self._ino(inode))
 
     @_at_once

@@ -45,6 +45,7 @@ INO_BITS = 63
 TRASH = b".Trash-"  # before the names of folders with what was trashed
 NAMES_PER_TURN, PAUSE_SECONDS = 1000, 0.001
 LARGE = 2000  # names: compared in 3 ms
+REREAD_SECONDS = 30.0  # a scan rereads a changing large folder so often: 0.7 s of CPU for 100,000 names
 MOST_NAMES = 400_000  # of large folders that are remembered, 540 bytes each
 MOST_NAMES_OF_SMALL = 200_000  # those are quick to read again
 FOLDER_NAMES = 2  # a folder takes the memory of so many names, also an empty one
@@ -98,6 +99,7 @@ class _Folder:
     names: list[bytes]  # as shown, sorted …
     keys: list[bytes]  # … and those of the entries in the same order …
     numbers: list[int]  # … with the numbers that they are given out by
+    read_at: float  # monotonic
 
     @property
     def is_large(self) -> bool:
@@ -309,22 +311,42 @@ class MergedTree:
 
     # ------------------------------------------------------------ folders
 
-    async def prepare(self, ino: int) -> None:
-        """Compare the names of a folder and of large ones above it in a thread, if that is to be done; never raises."""
+    async def prepare(self, ino: int, name: bytes = b"") -> None:
+        """Compare the names of a folder and of large ones above it in a thread, if that is to be done; never raises.
+        `name`: the only one that will be looked up."""
         above = ino
         while above in self._places:
-            above = self._places[above][0]
+            above, key = self._places[above]
             if above in self._folders and self._folders[above].is_large:
-                await self.prepare(above)
+                await self.prepare(above, key)
                 break
         known = self._folders.get(ino)
-        if known is not None and known.counter == self.change_counter():
+        if known is not None and (known.counter == self.change_counter() or self._can_defer(known, name)):
             return
         task = self._preparing.get(ino)
         if task is None:  # a separate task: a waiter may be cancelled
             task = self._preparing[ino] = asyncio.create_task(self._prepare(ino))
             task.add_done_callback(lambda task: self._preparing.pop(ino, None))
         await asyncio.wait({task})
+
+    def _can_defer(self, folder: _Folder, name: bytes) -> bool:
+        """Whether a large folder was read lately and its subfolder of this name unites the same folders as then. Only a
+        reread finds a new one in another spelling."""
+        key, tree = name_key(name), self._reader.tree
+        entry, is_recent = folder.entries.get(key), self._clock.monotonic() - folder.read_at < REREAD_SECONDS
+        if not (folder.is_large and is_recent and entry and entry.kind == stat.S_IFDIR):
+            return False
+        with suppress(CollectiveError):
+            plan = self._plan(folder.plan.ino)
+            if plan == folder.plan or plan._replace(dates=folder.plan.dates) != folder.plan:
+                return False  # nothing to reread, or a DataStore came or went
+            for source in plan.inos:
+                with suppress(NotFound):
+                    if tree.lookup(source, entry.name).ino not in entry.inos:
+                        return False
+            places = map(tree.place_of, set(entry.inos) - {0, *(origin.ino for origin in plan.origins)})
+            return all(place and place[0] in plan.inos and name_key(place[1]) == key for place in places)
+        return False
 
     def lists_quickly(self, ino: int) -> bool:
         """Whether a folder is prepared, or too small to need that; never raises."""
@@ -431,7 +453,8 @@ class MergedTree:
         entries = merge_listings(plan.name, [(owner, slowly(names)) for _, owner, names in sources])
         order = sorted((entry.name, key) for key, entry in entries.items())
         numbers = [_number(plan.ino, key) for _, key in slowly(order)]
-        return _Folder(plan, counter, entries, [name for name, _ in order], [key for _, key in order], numbers)
+        shown, keys = [name for name, _ in order], [key for _, key in order]
+        return _Folder(plan, counter, entries, shown, keys, numbers, self._clock.monotonic())
 
     def _origins(self) -> builtins.list[_Origin]:
         """Where the DataStores show, in their order."""
