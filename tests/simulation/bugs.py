@@ -314,7 +314,7 @@ def _an_answer_ends_the_staging(patch: pytest.MonkeyPatch) -> None:
         original(writer, numbers, outcomes, now=now)
         with writer.database.change() as connection:
             connection.execute("DELETE FROM staged WHERE state = 'done'")
-        staging_rows._note_queued(writer)
+        staging_rows.note_queued(writer)
 
     patch.setattr(staging_rows, "note_outcomes", note_outcomes)
 
