@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
-from catalog.test_adopting import ALICE, EVERY_RIGHT, World
-from support.catalogs import FEDERATION, plan_path
+from catalog.test_adopting import ALICE, BOB, EVERY_RIGHT, World
+from support.catalogs import FEDERATION, operation_id, plan_path
 
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
-from collective.catalog.commit.adopted_queue import adopters_with_work, follow_adoption
+from collective.catalog.commit.adopted_queue import adopted_version, adopters_with_work, follow_adoption
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers, take_numbers
+from collective.core.errors import NotFound
+from collective.mount.changes.view import LeasedNames
+from collective.transfer.writes.commit_service import CommitService
+from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 
@@ -88,3 +93,48 @@ def test_a_change_leaves_the_queue_when_the_old_owners_entry_arrives_late(world:
     assert outbox.awaits_entry(world.carol.writer, new.feed_id)
     follow(world.carol)
     assert not world.carol.database.has("SELECT 1 FROM staged")
+
+
+async def test_a_file_that_was_opened_before_the_adoption_is_read_and_written_there(world: World) -> None:
+    carol = world.carol
+    queue(carol, b"log")
+    log, names = carol.reader.tree.resolve(b"/media/log"), LeasedNames(carol.reader, MagicMock())
+    film = next(node for _, node in names.list(names.place_of(log.ino)[0]) if node.version_id)
+    version = names.content(film)
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    with pytest.raises(NotFound):
+        names.content(film)  # the queue may hold a later one
+    write = feed_pb2.SetContent(inode=log.number, content=feed_pb2.Content(size_bytes=4, inline=b"line"))
+    operation = feed_pb2.TreeOperation(id=operation_id(carol.own_domain), actor=f"coord@{carol.own_domain}")
+    operation.set_content.CopyFrom(write)
+    sender = OutboxSender(carol, AsyncMock(), lambda _: 0)
+    commits = CommitService(carol, MagicMock(), sender, MagicMock(), AsyncMock(), AsyncMock())
+    await commits.submit(world.old.feed_id, [outbox.Change(operation=operation)], compare_and_set=False)
+    await sender.close()
+    assert names.content(names.get(log.ino)).data == b"line"
+    assert names.place_of(log.ino)[1] == b"log"
+    assert adopted_version(carol.reader, version).store_id == names.content(film).store_id == new.feed_id
+
+
+def test_a_removal_stays_shown_and_the_queue_passes_two_adoptions(world: World) -> None:
+    carol, tree = world.carol, world.carol.reader.tree
+    queue(carol, b"new")
+    folder, file = tree.resolve(b"/media/films"), tree.resolve(b"/media/films/list")
+    unlink = feed_pb2.Unlink(parent=folder.number, name=b"list", inode=file.number)
+    change = outbox.Change(operation=feed_pb2.TreeOperation(id=operation_id(carol.own_domain), unlink=unlink))
+    refusal = outbox.Outcome(outcome=submit_pb2.REFUSED, reason=f"{ALICE} was removed from the federation")
+    outbox.keep_refused(carol.writer, world.old.feed_id, [(change, refusal)], now=1e9)
+    assert not tree.find(b"/media/films/list")
+    world.remove_alice()
+    world.old = world.adopt(world.bob)
+    follow(carol)
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    del world.federation.catalogs["bob"]
+    world.federation.sync()
+    world.adopt(carol)
+    follow(carol)
+    send(carol, carol, *carol.reader.own_datastores())
+    assert not outbox.pending(carol.writer)
+    assert tree.find(b"/media/new")

@@ -5,10 +5,14 @@ They fit there unchanged, since an adoption keeps inode numbers, version ids and
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
+
 from collective.catalog.commit.outbox import DONE, REFUSED, WAITING, note_queued, renumber
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, VersionReference
 from collective.catalog.queries.reader import Reader
+from collective.core.errors import NotFound
 
 # The removed owner did commit these. Their entry arrived after the move, and none follows in the adopter's feed.
 _COMMITTED_BEFORE = (
@@ -17,16 +21,42 @@ _COMMITTED_BEFORE = (
 )
 
 
+def replacement_of(reader: Reader, store_id: bytes) -> DataStore | None:
+    """The adopter's DataStore that this home shows in the place of a removed member's."""
+    old = reader.find_store(store_id)
+    if old is None or not old.is_hidden:
+        return None
+    shown = (new for new in reader.datastores() if new.adopted_whole and new.readable and not new.is_deleted)
+    return next((new for new in shown if new.adopts == store_id and reader.could_adopt(new.owner, old)), None)
+
+
+def adopted_version(reader: Reader, reference: VersionReference) -> VersionReference:
+    """The same version in the adopter's DataStore, if that has it. Journals and open files still name the old one."""
+    old = reader.find_store(reference.store_id)
+    if old is None or not old.is_orphaned:
+        return reference
+    # the old one shows again when its adopter is removed too, without the versions that were queued for it
+    later = (store for store in reader.datastores() if store.adopted_whole and store.readable)
+    for store in (replacement_of(reader, old.feed_id) or old, old, *later):
+        with suppress(NotFound):
+            reader.layout(store.feed_id, reference.version_id)
+            return replace(reference, store_id=store.feed_id)
+    return reference
+
+
+def has_unmoved_changes(reader: Reader, new: DataStore) -> bool:
+    """Whether changes are still queued for the DataStore that `new` adopted."""
+    return reader.database.has("SELECT 1 FROM staged WHERE feed_id = ? LIMIT 1", new.adopts)
+
+
 def adopters_with_work(reader: Reader) -> list[DataStore]:
     """The DataStores that are shown in the place of a removed member's, and for which `follow_adoption` has work."""
-    query = f"SELECT 1 FROM staged WHERE feed_id = ?1 UNION ALL SELECT 1 {_COMMITTED_BEFORE} LIMIT 1"
+    committed = f"SELECT 1 {_COMMITTED_BEFORE} LIMIT 1"
     return [
         new
-        for new in reader.datastores()
-        if new.adopted_whole and new.readable and not new.is_deleted
-        if (old := reader.find_store(new.adopts))
-        and reader.database.has(query, old.feed_id, new.feed_id)
-        and reader.could_adopt(new.owner, old)
+        for old in reader.datastores()
+        if old.is_hidden and (new := replacement_of(reader, old.feed_id))
+        if has_unmoved_changes(reader, new) or reader.database.has(committed, old.feed_id, new.feed_id)
     ]
 
 

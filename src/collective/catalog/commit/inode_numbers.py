@@ -75,9 +75,11 @@ def leased_to(writer: FeedWriter, store: int, domain: str) -> list[range]:
 
 
 def usable_by(writer: FeedWriter, store: DataStore, domain: str) -> list[range]:
-    """As `leased_to`, with the blocks of the DataStore that this one adopted: queued changes come over from there."""
-    stores = store, writer.reader.find_store(store.adopts)
-    return [block for one in stores if one for block in leased_to(writer, one.store_number, domain)]
+    """As `leased_to`, with the blocks of the DataStores before each adoption: queued changes come over from there."""
+    stores = [store]
+    while (old := writer.reader.find_store(stores[-1].adopts)) and old not in stores:
+        stores.append(old)
+    return [block for one in stores for block in leased_to(writer, one.store_number, domain)]
 
 
 def was_lost(writer: FeedWriter, store: int, number: int) -> bool:

@@ -8,7 +8,8 @@ DataStores are written to in the same way: the owner cannot commit just now.
     waiting   not sent, or sent and not answered
     done      the owner has it in its feed; the entry is on its way here
     refused   the owner will not do it; stays, readable and listed, until retried or discarded (a removal, a move or
-              attributes that were refused are listed until the file is gone, and what the owner has is shown again)
+              attributes that were refused are listed until the file is gone, and what the owner has is shown again,
+              unless the owner was removed)
 
 What this home, as the owner, refuses of its own mounts' changes is kept here as refused too: the program that made it
 got a success long ago, and its user shall find it.
@@ -203,7 +204,9 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
                 change = Change.FromString(row[1])
                 change.promised = False  # no reservation lasts until a retry
                 change.refused_nanoseconds = int(now * 1e9) if is_blocking(change.operation, outcome) else 0
-                shown = change.operation.WhichOneof("change") in LASTING
+                # an adopter gets all of these, so later changes have to be made on top of them
+                awaits_adopter = f"{store_of(row[0]).owner} was removed" in outcome.reason
+                shown = awaits_adopter or change.operation.WhichOneof("change") in LASTING
                 writer.database.execute(statement, REFUSED, outcome.reason, shown, change.SerializeToString(), number)
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 if store_of(row[0]).readable:

@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from collective.catalog.commit.adopted_queue import adopted_version
 from collective.core.clock import Clock
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
@@ -83,7 +84,8 @@ async def _recover_journal(home: Home, number: int, clock: Clock, observer: Obse
     observer.info("heir.began", journal=folder.number, records=journal.unsettled_count)
     try:
         async with open_read_side(home, clock, observer) as side:
-            reader = ContentReader(Sources(side.fetcher.open), MountSettings(folder.path), observer)
+            sources = Sources(lambda reference: side.fetcher.open(adopted_version(side.reader, reference)))
+            reader = ContentReader(sources, MountSettings(folder.path), observer)
             writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
             async with _recording_unsent(UnsentRecord(folder.path, ""), writer, clock):
                 await _send_all(writer, committer, observer)

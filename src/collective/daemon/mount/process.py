@@ -18,6 +18,7 @@ from math import inf
 from pathlib import Path
 
 from collective.catalog import Reader, VersionReference, is_returning, is_upgraded
+from collective.catalog.commit.adopted_queue import adopted_version
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import locked_file
@@ -125,11 +126,11 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
 
     async def open_source(reference: VersionReference) -> VersionSource:
         parts.pauses.end()
-        return await side.fetcher.open(reference)
+        return await side.fetcher.open(adopted_version(side.reader, reference))
 
     def open_at_once(reference: VersionReference) -> VersionSource | None:
         parts.pauses.end()
-        return side.fetcher.open_at_once(reference)
+        return side.fetcher.open_at_once(adopted_version(side.reader, reference))
 
     sources = Sources(
         open_source, open_at_once, side.prefetch, partial(_may_read, side, clock), side.provider.ahead.note_opened

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from collective.catalog.commit.adopted_queue import adopted_version
 from collective.core.clock import Clock
 from collective.core.errors import Refused
 from collective.core.layout import encrypted_size
@@ -62,7 +63,8 @@ class Uploader:
         try:
             previous = None
             if content.previous is not None:
-                source = await self._side.fetcher.open(content.previous, for_bytes=False)
+                reference = adopted_version(self._side.reader, content.previous)
+                source = await self._side.fetcher.open(reference, for_bytes=False)
                 previous = BaseVersion(source.layout, source.chunks)
             send = partial(upload_content, content, plan.plan, changed=content.changed, previous=previous)
             uploaded = await upload_whole(plan.client, send)

@@ -18,12 +18,12 @@ from math import inf
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.mount.changes.adopted_files import AdoptedFiles
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
@@ -44,22 +44,23 @@ for what a dead program left, and roll the database back. Source: sqlite.org/loc
 class LeasedNames:
     """The catalogue's names; where a lease makes certain that a name does not exist, no process is asked."""
 
-    def __init__(self, names: JoinedTree, leases: Leases) -> None:
-        self._names = names
+    def __init__(self, library: Reader, leases: Leases) -> None:
+        self._names = names = library.tree
+        self._adopted = AdoptedFiles(library)
         self._leases = leases
         self._store_ids: dict[int, bytes] = {}  # by inode prefix
         self.unborn: set[int] = set()  # inos of numbers that were never used: nothing can have them
         self.list = names.list
-        self.content = names.content
+        self.content = self._adopted.content
         self.xattrs = names.xattrs
-        self.place_of = names.place_of
+        self.place_of = self._adopted.place_of
         self.places_of = names.places_of
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound."""
         if ino in self.unborn:
             raise NotFound("there is no such file yet")
-        return self._names.get(ino)
+        return self._adopted.get(ino)
 
     def refresh(self, stores: Sequence[DataStore]) -> None:
         """The DataStores there are now."""
@@ -110,7 +111,7 @@ class TreeView:
         self._names = library.tree
         self._datastores = library.datastores
         self._leases = leases
-        self.leased = LeasedNames(library.tree, leases)
+        self.leased = LeasedNames(library, leases)
         self.overlay = Overlay(self.leased)
         self.committed = CommittedChanges(self.overlay, library.has_change, now)
         self._dirty = dirty

@@ -23,6 +23,7 @@ from itertools import islice
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.commit import outbox
+from collective.catalog.commit.adopted_queue import follow_adoption, has_unmoved_changes, replacement_of
 from collective.catalog.commit.batch import commit_operations, committed_at, within_rights
 from collective.catalog.recovery.late_answers import defer_call, deferrals_left
 from collective.catalog.retention.unneeded_chunks import deleted_among
@@ -121,6 +122,10 @@ class CommitService:
         Raises: NotFound (no such DataStore), Refused (too many), Unreachable (compare-and-set: owner or a lease's
         holder away), Conflict (chunks of a content are gone).
         """
+        if not compare_and_set and (new := replacement_of(self.catalog.reader, store_id)):
+            if has_unmoved_changes(self.catalog.reader, new):
+                await self.catalog.change(follow_adoption, new)
+            store_id, session = new.feed_id, None  # the mount does not expect these changes under its leases there
         store = self.catalog.reader.store(store_id)
         here = self.commits(store)
         if not here and not compare_and_set:

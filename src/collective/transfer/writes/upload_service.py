@@ -14,6 +14,7 @@ from itertools import takewhile
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
+from collective.catalog.commit.adopted_queue import replacement_of
 from collective.catalog.hosted import offered_by
 from collective.catalog.proofs import failed_members
 from collective.catalog.snapshots.kept import hosted_copies
@@ -88,6 +89,8 @@ class UploadService:
         """Wait until two members hold it, the time is over, or, if that is asked for, nobody is there who could hold
         it; the reply says how far it came. Without version and position it is everything that was changed in the
         DataStore before."""
+        if not request.position.seq and (new := replacement_of(self.catalog.reader, request.store_id)):
+            request.store_id = new.feed_id
         began = self.catalog.clock.monotonic()
         while True:
             counter = self.catalog.reader.change_counter()
