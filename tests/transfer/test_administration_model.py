@@ -288,11 +288,14 @@ class Administration:
         reader, allowed = home.catalog.reader, set(self.lost)
         for store in reader.datastores():
             owner = self.homes.members.get(store.owner, home)
+            if not reader.may_follow(home.domain, store, self.homes.clock.wall()) and store.store_number:
+                allowed.update(*self.versions(home, store).values())  # a former reader learns of no release
             for id_, chunks in self.versions(owner, store).items():
                 writer = owner.catalog.reader.layout(store.feed_id, id_).members[0]
-                is_placed = home.domain in (writer, *owner.catalog.reader.placed_members(store.feed_id, id_))
-                is_short = len(owner.catalog.reader.holders(store.feed_id, id_)) < store.replicas
-                if is_placed or is_short or store.is_orphaned:
+                placed = {*owner.catalog.reader.placed_members(store.feed_id, id_)} & self.homes.present
+                holders = {*owner.catalog.reader.holders(store.feed_id, id_)}
+                is_short = len(holders) < store.replicas or placed - holders
+                if home.domain in (writer, *placed) or is_short or store.is_orphaned:
                     allowed |= chunks
         for pin in await self.pins(home):
             store, _ = reader.tree.datastore_at(pin.path, pin.owner)

@@ -19,12 +19,14 @@ from support.memory import tmp_path as tmp_path
 
 from collective.admission import LeaveService, RemovalService
 from collective.catalog import Catalog, datastores, holdings, rights
+from collective.catalog.feeds import store_keys
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
 from collective.catalog.proofs import ExaminedMember, note_examined
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.catalog.retention.surplus_copies import is_surplus_here
 from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Full, Unreachable
@@ -1233,7 +1235,7 @@ async def test_a_host_stays_one_until_it_knows_that_its_copies_were_released(wor
     assert world.alice.reader.store(world.store).hosts == (BOB,)
 
 
-async def test_a_former_reader_follows_the_feed_while_it_has_copies(world: World) -> None:
+async def test_a_revoked_reader_does_not_become_a_host(world: World) -> None:
     world.alice.writer.choose_hosts = lambda *about: [BOB]
     world.ask_for(2)
     await world.place()
@@ -1243,7 +1245,7 @@ async def test_a_former_reader_follows_the_feed_while_it_has_copies(world: World
     world.federation.sync()
     assert world.alice.reader.store(world.store).hosts == (BOB,)
     revoke_from_carol(world)
-    assert world.alice.reader.store(world.store).hosts == (BOB, CAROL)
+    assert world.alice.reader.store(world.store).hosts == (BOB,)
 
 
 async def test_one_copy_is_enough_of_what_a_removed_member_wrote(world: World) -> None:
@@ -1254,3 +1256,53 @@ async def test_one_copy_is_enough_of_what_a_removed_member_wrote(world: World) -
     world.ask_for(1)
     await world.place()
     assert world.placed() == {(ALICE,)}
+
+
+async def test_a_lower_number_of_copies_counts_only_while_the_owner_is_in_step(world: World) -> None:
+    world.ask_for(2)
+    await world.place()
+    world.ask_for(1)
+    datastores.create_datastore(world.alice.writer, b"/media", 0, 3, {})
+    assert not is_surplus_here(world.carol.writer, (world.store, world.versions[0]), {BOB})
+
+
+def test_the_owner_keeps_its_copy_until_all_placed_members_hold_it(world: World) -> None:
+    world.ask_for(1)
+    overflow.leave(world.alice.writer, version := (world.store, world.versions[0]), [BOB, CAROL])
+    assert not is_surplus_here(world.alice.writer, version, {ALICE, BOB})
+
+
+async def test_a_surplus_copy_stays_while_the_owner_lacks_its_own(world: World) -> None:
+    world.ask_for(2)
+    await world.place()
+    holdings.lose(world.alice.writer, [version := (world.store, world.versions[0])])
+    world.ask_for(1)
+    assert not is_surplus_here(world.carol.writer, version, EVERYBODY)
+
+
+async def test_stating_a_copy_makes_no_host(world: World) -> None:
+    world.alice.writer.choose_hosts = lambda *about: [BOB]
+    world.ask_for(2)
+    await world.place()
+    await world.days_pass(world.carol, 1)
+    holdings.hold(world.carol.writer, world.store, world.versions)
+    world.federation.sync()
+    assert world.alice.reader.store(world.store).hosts == (BOB,)
+
+
+def test_an_absent_host_that_never_had_a_copy_is_dropped(world: World) -> None:
+    store = datastores.create_datastore(world.alice.writer, b"/other", feed_pb2.MEDIA, 2, {}).feed_id
+    put_versions(world.alice, store, 1, [ALICE, BOB])
+    world.alice.writer.choose_hosts = lambda *about: [BOB]
+    datastores.maintain(world.alice.writer, world.federation.clock.wall())
+    assert world.alice.reader.store(store).hosts == (BOB,)
+
+
+async def test_a_pin_that_waits_for_a_new_key_gives_no_advice_to_unpin(world: World) -> None:
+    pin_at_carol(world)
+    definition = datastores.definition_of(world.alice.writer, world.store)
+    definition.key_name = store_keys.keep_key(world.alice.writer, world.store, os.urandom(32))
+    world.alice.writer.publish(definition)
+    world.federation.pull(world.alice, world.carol)
+    assert not world.carol.reader.store(world.store).readable
+    assert not (await PinService(world.carol, Mock()).pin(Mock(), control_pb2.PinRequest())).pins[0].reason

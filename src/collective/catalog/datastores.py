@@ -18,7 +18,7 @@ from collective.catalog.grant_paths import (
     live_datastores,
     withdraw_orphaned_grants,
 )
-from collective.catalog.holdings import has_versions, holds_copies
+from collective.catalog.holdings import has_stated_copies, has_versions, holds_copies
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
 from collective.catalog.limits import change_limits, inherit_retention, limits_of
@@ -361,7 +361,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     if writer.own_feed_is_unverified() or store.is_being_adopted:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)
-    hosts = sorted([*hosts, *_hosts_for_deletion(writer, store, hosts, now)])
+    hosts = sorted([*hosts, *_hosts_for_deletion(writer, store, hosts)])
     rotate = _has_lost_a_reader(writer, store, now)
     if list(store.hosts) == hosts and not rotate:
         return False
@@ -378,17 +378,20 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     return True
 
 
-def _hosts_for_deletion(writer: FeedWriter, store: DataStore, chosen: list[str], now: float) -> set[str]:
-    """Further members that have to follow a feed, since it alone says when their copies may go: hosts and former
-    readers that have or await copies, and hosts that may have missed the release of their last."""
+def _hosts_for_deletion(writer: FeedWriter, store: DataStore, chosen: list[str]) -> set[str]:
+    """Hosts that stay beside the chosen ones, since the feed alone says when their copies may go: those that have or
+    await copies, or may have missed the release of their last. None is added: a host also gets new copies."""
     reader, feed_id = writer.reader, store.feed_id
-    others = reader.active_domains() - {writer.own_domain, *chosen}
+    others = {*store.hosts}.difference(chosen).intersection(reader.active_domains())
     if not others or not has_versions(writer, feed_id):
         return set()
     placed = copy_totals(reader, "domain", store_id=feed_id)
-    holding = {one for one in others if one in placed or holds_copies(writer, feed_id, one)}
-    behind = others.intersection(store.hosts) - {*reader.holders_of_entry(feed_id, reader.head(feed_id).position())}
-    return behind | (holding - reader.readers_among(holding.difference(store.hosts), feed_id, now))
+    current = reader.holders_of_entry(feed_id, reader.head(feed_id).position())
+    return {
+        one
+        for one in others
+        if one in placed or (holds_copies if one in current else has_stated_copies)(writer, feed_id, one)
+    }
 
 
 def _has_lost_a_reader(writer: FeedWriter, store: DataStore, now: float) -> bool:

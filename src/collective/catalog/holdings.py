@@ -531,6 +531,11 @@ def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
     )
 
 
+def has_stated_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
+    """Whether a member has stated any copy of a DataStore, also one that is lost or released by now."""
+    return writer.database.has("SELECT 1 FROM stated_copies WHERE feed_id = ? AND domain = ? LIMIT 1", store_id, domain)
+
+
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
     """What this home holds, also by a pin, by DataStore, as its readers count it; of a DataStore it cannot read all not
     released. Without snapshots. Copies at the `ignored` members are no other copies, nor those at a member that lacks

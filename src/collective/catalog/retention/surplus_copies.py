@@ -42,10 +42,17 @@ def is_surplus_here(writer: FeedWriter, version: Version, in_step: Container[str
     author = writer.database.value("SELECT writer FROM versions WHERE feed_id = ? AND version_id = ?", *version)
     if store is None or not placed or own in placed or author == own != store.owner:
         return False
-    wanted = len(placed)
-    if wanted > store.replicas and not store.is_orphaned and version[1] not in snapshot_versions(writer):
-        wanted = store.replicas  # a member that left or was removed stays placed beside its substitute
-    return sum(holds(writer, version, one, in_step) for one in placed) >= wanted and not is_pinned(writer, version[1])
+    lacking = [one for one in placed if not holds(writer, version, one, in_step)]
+    # a member that left or was removed stays placed beside its substitute
+    is_enough = not lacking or (
+        len(placed) - len(lacking) >= store.replicas
+        and not any(one in in_step for one in lacking)
+        and store.owner in in_step  # else `replicas` may be stale, and nobody replaces a lost copy
+        and store.owner != own  # its chunks go without the week's delay
+        and not store.is_orphaned
+        and version[1] not in snapshot_versions(writer)
+    )
+    return is_enough and not is_pinned(writer, version[1])
 
 
 def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[str]) -> list[Version]:

@@ -54,9 +54,11 @@ class PinService:
             raise
 
     def _list(self) -> control_pb2.PinReply:
-        reply = control_pb2.PinReply()
+        reply, now = control_pb2.PinReply(), self.catalog.clock.wall()
         for one in pins.pinned(self.catalog.writer):
-            reason = "" if one.store.readable else "this home may no longer read it; `collective unpin` frees the space"
+            # `readable` is false also while a new key is on its way
+            may_read = one.store.readable or self.catalog.reader.may_read_here(one.store.feed_id, now)
+            reason = "" if may_read else "this home may no longer read it; `collective unpin` frees the space"
             row = reply.pins.add(path=one.path, owner=one.store.owner, reason=reason)
             for _, size_bytes in pins.pinned_versions(self.catalog.writer, one):
                 row.files += 1
