@@ -11,9 +11,10 @@ import random
 import shutil
 import time
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, is_shown, wait_for
 from support.terminals import recovery_words_from
 
 FIRST_SEED, LAST_SEED = map(int, os.environ.get("COLLECTIVE_TEST_SEEDS", "7-7").split("-"))
@@ -59,6 +60,13 @@ class Life:
     def new_machine(self) -> Home:
         return self.federation.home(f"home-{len(self.federation.homes)}")
 
+    def mounted(self, home: Home) -> Path:
+        """Its mount, which runs on through the events of other homes."""
+        if not (folder := home.path.with_suffix(".mount")).is_mount():
+            folder.mkdir(exist_ok=True)
+            home.ok("mount", folder)
+        return folder
+
     def other_than(self, *names: str) -> str:
         return self.random.choice([name for name in self.members if name not in names])
 
@@ -77,7 +85,7 @@ class Life:
         self.move_in(home)
 
     def lose(self, name: str) -> None:
-        self.members.pop(name).kill()
+        self.members.pop(name).close()
         self.write([store for store in self.stores if store.is_shared and store.owner == name])
 
     def recover(self, name: str, home: Home, *options: str) -> None:
@@ -126,14 +134,14 @@ class Life:
             succeeds(home, "federation", "purge", name, "--yes")
 
     def loses_its_database(self, name: str) -> None:
-        (home := self.members[name]).kill()
+        (home := self.members[name]).close()
         for path in home.path.glob("catalog.db*"):
             path.unlink()
         home.start()
 
     def is_restored(self, name: str) -> None:
         """From the machine's first backup, with the disk as it is."""
-        (home := self.members[name]).kill()
+        (home := self.members[name]).close()
         storage = (home.path / "storage").rename(self.federation.root / "disk")
         shutil.rmtree(home.path)
         shutil.copytree(home.path.with_suffix(".backup"), home.path)
@@ -163,7 +171,11 @@ class Life:
             store.files[source.name] = self.random.randbytes(self.random.choice([100, 200_000, 200_000]))
             source.write_bytes(store.files[source.name])
             writer = self.members[self.other_than() if store.is_shared else store.owner]
-            succeeds(writer, "put", source, f"{store.path}/{source.name}")
+            folder = self.mounted(writer) / store.path[1:]
+            if self.random.random() < 0.5 and is_shown(folder / "file-0"):  # a new member's key may be on its way
+                shutil.copyfile(source, folder / source.name)
+            else:
+                succeeds(writer, "put", source, f"{store.path}/{source.name}")
 
     def check_reading(self, name: str, store: Store) -> None:
         def difference():
@@ -174,6 +186,9 @@ class Life:
 
         if store.is_shared or store.owner == name:
             eventually(difference, f"{name} to read {store.path}")
+            folder = self.mounted(self.members[name]) / store.path[1:]
+            eventually(lambda: {path.name for path in folder.iterdir()} ^ store.files.keys(), f"names in {folder}")
+            assert {path.name: path.read_bytes() for path in folder.iterdir()} == store.files
         else:
             assert "file-" not in self.members[name].run("ls", store.path).out
 
@@ -200,9 +215,10 @@ class Life:
             self.check_health(name)
         for home in self.members.values():
             if not (backup := home.path.with_suffix(".backup")).exists():
-                home.stop()
+                home.close()
                 shutil.copytree(home.path, backup, ignore=shutil.ignore_patterns("storage", "*.sock"))
                 home.start()
+                self.mounted(home)
 
 
 @pytest.mark.byhand
