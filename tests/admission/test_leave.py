@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.catalogs import TestFederation
+from support.catalogs import TestFederation, put_film
 from support.memory import tmp_path as tmp_path
 
-from collective.admission import LeaveService
+from collective.admission import LeaveService, RemovalService
+from collective.catalog import datastores
+from collective.catalog.commit import outbox
 from collective.core.errors import Unreachable
 from collective.net.methods import Caller
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 Goodbye = tuple[list[str], list[str]]
 
@@ -83,3 +85,24 @@ async def test_a_home_stops_when_the_command_is_interrupted_while_members_are_to
     command = asyncio.create_task(service(tmp_path, log, say_goodbye).leave(Caller(None), request))
     await asyncio.wait([command])
     assert log == ["noted", "stopped"]
+
+
+async def test_leave_and_removal_list_what_only_one_home_has(tmp_path: Path) -> None:
+    """In bob's DataStore: a change of alice's that he refused, and a file that he alone holds."""
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    federation.sync()
+    store = datastores.create_datastore(bob.writer, b"/media", 0, 1, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "alice@media.collective")
+    put_film(bob, b"/media/film", [bob.own_domain])
+    federation.sync()
+    change = submit_pb2.StagedOperation(operation={"id": {"writer": alice.own_domain, "random": bytes(16)}})
+    outbox.keep_refused(alice.writer, store, [(change, outbox.Outcome(outcome=submit_pb2.REFUSED))], now=0)
+    nobody = AsyncMock(return_value=set())
+
+    leaving = LeaveService(alice, Mock(), Mock(), Mock(), Mock(), int, nobody)
+    assert "in no other home: 1 change" in str(await leaving.leave(Mock(), control_pb2.LeaveRequest()))
+    removal = RemovalService(alice, Mock(domain_of=str), Mock(), nobody)
+    said = str(await removal.remove_member(Mock(), control_pb2.RemoveMemberRequest(member=bob.own_domain)))
+    assert "1 change of yours" in said
+    assert "1 of the files of bob@media.collective have no other holder" in said

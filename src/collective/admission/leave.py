@@ -71,15 +71,15 @@ class LeaveService:
         """Give changes that were just made the time to arrive."""
         quiet = 0
         for _ in range(LOOKS):
-            quiet = 0 if self.unsent() or self._waiting() else quiet + 1
+            quiet = 0 if self.unsent() or self._queued(outbox.WAITING) else quiet + 1
             if quiet == QUIET_LOOKS:
                 return
             await asyncio.sleep(LOOK_SECONDS)
 
-    def _waiting(self) -> dict[str, int]:
-        """How many changes wait, by the owner of their DataStore."""
+    def _queued(self, wanted: str) -> dict[str, int]:
+        """How many changes are in that state, by the owner of their DataStore."""
         totals = outbox.pending_totals(self.catalog.writer)
-        return {owner: count for owner, state, count, *_ in totals if state == outbox.WAITING}
+        return {owner: count for owner, state, count, *_ in totals if state == wanted}
 
     def _means(self, held: list[HeldHere], unconfirmed: Set[str]) -> Iterator[str]:
         yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
@@ -88,8 +88,11 @@ class LeaveService:
             yield f"copies at {', '.join(sorted(unconfirmed))} cannot be confirmed now, and are not counted"
         if postponed := leaving(self.catalog.writer).postponed_bytes:
             yield f"{format_size(postponed)} of surplus copies here may be the last ones: no other holder can be read"
-        for owner, count in self._waiting().items():
+        for owner, count in self._queued(outbox.WAITING).items():
             yield f"not arrived at {member_identity(owner)}, until you come back: {format_count(count, 'change')}"
+        for owner, count in self._queued(outbox.REFUSED).items():
+            changes = format_count(count, "change")
+            yield f"refused by {member_identity(owner)}, and in no other home: {changes}; see `collective pending`"
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"
         if holds_root(self.catalog):
@@ -110,7 +113,10 @@ def _own_words(stores: Iterable[HeldHere]) -> Iterator[str]:
             )
         else:
             files = format_count(held.versions, "file")
-            yield f"{path}: what lies here ({files}) is in another home too, and stays readable there"
+            yield (
+                f"{path}: what lies here ({files}) is in another home too, and stays readable there for members with"
+                " a read grant"
+            )
 
 
 def _foreign_words(stores: Iterable[HeldHere]) -> Iterator[str]:

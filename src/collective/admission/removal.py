@@ -15,10 +15,13 @@ from google.protobuf.message import Message
 
 from collective.admission.admitting_home import AdmittingHome, check_holds_root
 from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_keys
-from collective.catalog import Catalog
+from collective.catalog import Catalog, DataStore
 from collective.catalog.enrolments import forget_enrolment
 from collective.catalog.feeds.store_keys import key_recipients
+from collective.catalog.purge import queued_changes
+from collective.core.address import member_identity
 from collective.core.errors import CollectiveError, NotFound, Refused
+from collective.core.sizes import format_count
 from collective.net.methods import Caller
 from collective.wire import control_pb2, feed_pb2
 
@@ -114,23 +117,35 @@ class RemovalService:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path_before.decode(errors="replace")
-            if store.owner == domain and not (store.is_deleted or key_recipients(self.catalog.reader, store) & others):
-                yield (
-                    f"{path}: no other member may read it, so its files can never be fetched again; the owner of a lost"
-                    " or stolen home has to finish `collective recover` first"
-                )
-            elif store.owner == domain:
-                yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
-            elif store.owner == self.catalog.own_domain:
+            if store.owner == domain:
+                yield from (f"{path}: {line}" for line in self._left_behind(store, others))
+            is_own = store.owner == self.catalog.own_domain
+            if is_own or (store.readable and not store.is_deleted and store.owner in {domain, *others}):
+                files = "your files" if is_own else f"the files of {member_identity(store.owner)}"
                 counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
                 if alone := counts.versions_with_fewer(1, others):
                     lost = "they are lost unless a home still has a surplus copy"  # statements do not tell
-                    yield f"{path}: {alone} of your files have no other holder: fetch them first, or {lost}"
+                    yield f"{path}: {alone} of {files} have no other holder: fetch them first, or {lost}"
                 if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
-                    yield f"{path}: {unsure} of your files may be lost: no home that stays can confirm a copy now"
+                    yield f"{path}: {unsure} of {files} may be lost: no home that stays can confirm a copy now"
         yield "copies of its files take space at each home until `collective federation purge` is typed there"
         yield "its rights, machines and open invites end everywhere within seconds"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
+
+    def _left_behind(self, store: DataStore, others: Set[str]) -> Iterator[str]:
+        """What becomes of a DataStore when its owner is removed."""
+        if store.is_deleted or key_recipients(self.catalog.reader, store) & others:
+            yield "nothing changes in it any more; what others hold of it stays with them"
+        else:
+            yield (
+                "no other member may read it, so its files can never be fetched again; the owner of a lost or stolen"
+                " home has to finish `collective recover` first"
+            )
+        if queued := queued_changes(self.catalog.writer, store):
+            then = "in no other home until a member adopts it"
+            if store.is_deleted or not store.readable:
+                then = "unreadable here, so ask the owner for access first"
+            yield f"{format_count(queued, 'change')} of yours not accepted by its owner (`collective pending`): {then}"
 
     def _append(self, domain: str) -> None:
         with self.catalog.database.change():

@@ -202,7 +202,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
         return
     owner = own_domain(home)
-    flush_mounts(home, plain, owner, awaits_uploads=recursive and not dry_run)
+    if reason := flush_mounts(home, plain, owner, awaits_uploads=recursive and not dry_run):
+        note(f"a mount has not sent its changes of {path}: {reason}")
     info = _own_datastore(home, plain, owner)  # before anything is removed
     shown = shown_name(plain)
     listed = control_pb2.ListFilesReply()

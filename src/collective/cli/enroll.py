@@ -123,4 +123,6 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> Non
     more = ", …" if found.contents_lost > len(found.lost_paths) > 0 else ""
     lost = format_count(found.contents_lost, "file") + (f" ({named}{more})" if named else "")
     say(f"  - lost, since they are on {name} alone: {lost}")
+    if found.contents_lost > len(found.lost_paths):
+        say("    that counts queued and refused files too, which `collective pending` names")
     say(f"To keep them, start {name}, repair its disk if that fails, and fetch them first: collective get PATH")

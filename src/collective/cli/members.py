@@ -10,6 +10,8 @@ from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
 from collective.core.errors import Refused
+from collective.core.sizes import format_count
+from collective.daemon.unsent_changes import count_unsent
 from collective.wire import control_pb2, feed_pb2
 
 TAKE_OVER_SECONDS = 120.0
@@ -71,8 +73,14 @@ def purge(member: str, yes: bool) -> None:
 
     This cannot be taken back. What a member has adopted stays (`datastore adopt`).
     """
+    unsent = count_unsent(current_folder().mounts)
     request = control_pb2.PurgeMemberRequest(member=member, really=yes)
     reply = call(current_folder(), request, control_pb2.PurgeMemberReply, LARGE_CHANGE_SECONDS, need_running=True)
+    if unsent:
+        reply.means.append(
+            f"this home's mounts have {format_count(unsent, 'unsent change')}; any in that member's DataStores cannot"
+            " be read after a purge: see `collective pending`"
+        )
     print_result({"member": reply.member, "purged": yes, "means": list(reply.means)})
     say(f"{reply.member} is purged, which means:" if yes else f"Purging {reply.member} means:")
     say_lines(reply.means, "  - ")
@@ -96,7 +104,8 @@ def leave(yes: bool) -> None:
         raise Refused("nothing was done", "if that is what you want: collective federation leave --yes")
     say(f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}.")
     if reply.not_told:
-        say(f"Could not be reached: {', '.join(reply.not_told)}; the other members will inform them.")
+        then = "the other members will inform them" if reply.told else "tell them yourself"
+        say(f"Could not be reached: {', '.join(reply.not_told)}; {then}.")
     say("The coordinator stops. To come back: collective coordinator --come-back")
 
 

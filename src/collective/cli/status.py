@@ -68,7 +68,7 @@ def status(show_connections: bool) -> None:
     say_lines(pledge_lines(document.get("pledges")))
     say_lines(returning_lines(document.get("returning_space")))
     for store in document["datastores"]:
-        say(f"  {_store_line(store, document['running'])}")
+        say(f"  {_store_line(store, document['running'])}{_uncounted(store, document['pending'])}")
         say_lines(safety_lines(store), "    ")
     for mount in document["mounts"]:
         say(f"  {_mount_line(mount)}")
@@ -134,6 +134,12 @@ def _store_line(store: dict[str, Any], is_running: bool) -> str:
         f"{store['path']}@{store['owner']}  {format_count(store['files'], 'file')},"
         f" {format_size(store['size_bytes'])}, {_describe_copies(store, is_running)}"
     )
+
+
+def _uncounted(store: dict[str, Any], pending: list[dict[str, Any]]) -> str:
+    """Copies are counted for committed files only. A mount's unsent changes may belong to any DataStore."""
+    may_have_more = any(row["owner"] == store["owner"] or row["state"] == "unsent" for row in pending)
+    return " (not counting pending changes)" if may_have_more and store["readable"] else ""
 
 
 def _describe_copies(store: dict[str, Any], is_running: bool) -> str:

@@ -19,10 +19,12 @@ from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
 from collective.catalog.key_backups import predecessors
 from collective.catalog.permissions import has_expired, rights_text
+from collective.catalog.purge import queued_changes
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
 from collective.core.errors import CollectiveError, Refused
+from collective.core.sizes import format_count
 from collective.net.methods import Caller
 from collective.transfer.api.listing import list_tree
 from collective.transfer.time_slices import in_slices
@@ -113,6 +115,12 @@ class ControlService:
         notes = self.grant_notes(before, store)
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
+        if queued := queued_changes(self.catalog.writer, store):
+            steps = "`trash restore`" if request.undo else "--undo and `trash restore`"
+            changes = format_count(queued, "change")
+            notes.append(
+                f"not in the trash, and in no other home: {changes}. After {steps}: collective pending --retry"
+            )
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def adopt_datastore(
