@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, chunks_of, wait_for
+from support.poor_machine import check_mounting
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(200)]
 
@@ -72,3 +73,26 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     bob.stop()
     carol.ok("get", "/media/film", tmp_path / "kept")
     assert (tmp_path / "kept").read_bytes() == film.read_bytes()
+
+
+def test_a_log_that_is_open_during_the_adoption_keeps_its_writes(federation: Federation, tmp_path: Path) -> None:
+    check_mounting()
+    bob, alice = federation.found("bob"), federation.join("alice")
+    bob.start()
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read,write", "*@media.collective")
+    wait_for(lambda: not (bob.run("ls", "/media").code or bob.run("mkdir", "/media/logs").code), "bob to write there")
+    alice.stop()
+    (tmp_path / "log").write_bytes(content := os.urandom(100_000))
+    bob.ok("put", tmp_path / "log", "/media/logs/log")
+    (tmp_path / "library").mkdir()
+    bob.ok("mount", tmp_path / "library")
+    with (tmp_path / "library/media/logs/log").open("ab") as log:
+        bob.ok("federation", "remove", "alice", "--now")
+        bob.ok("datastore", "adopt", "/media")
+        wait_for(lambda: not bob.ok("pending", "--json").json["pending"], "the queue to move")
+        log.write(b"more")
+    bob.ok("umount", tmp_path / "library")
+    bob.ok("get", "/media/logs/log", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == content + b"more"
