@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from memory_library import ROOT_INO, until
 
+from collective.mount.files import open_files
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.files.open_files import OpenFiles
@@ -45,6 +46,20 @@ async def test_opens_drop_pages_until_one_of_them_has_finished(mount):
     assert [first.keep_cache, second.keep_cache, (await mount.open()).keep_cache] == [False] * 3
     assert await mount.files.read(second.handle, 0, 9) == b"longer"
     assert (await mount.open()).keep_cache
+
+
+async def test_no_open_drops_pages_of_a_file_that_cannot_have_old_ones(mount):
+    assert [(await mount.open()).keep_cache for _ in range(2)] == [True, True]
+
+
+async def test_a_file_whose_content_is_forgotten_may_have_old_pages(names, monkeypatch):
+    monkeypatch.setattr(open_files, "REMEMBERED_INODES", 1)
+    files = OpenFiles(names, None)
+    first, second = (names.get(names.make_file(name, b"old")) for name in (b"a", b"b"))
+    for node in first, second:
+        files.release(files.open(node, os.O_RDONLY).handle)
+        files.invalidate_pages(node.ino)
+    assert not files.open(first, os.O_RDONLY).keep_cache
 
 
 @pytest.mark.parametrize("before", ["stat", "listing", "rename", "xattr"])

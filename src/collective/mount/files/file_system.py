@@ -314,7 +314,7 @@ class FileSystem:
             opened = self._files.open(node, flags, by_root=by_root, kernel_size=kernel_size, thread=thread)
         entry = self._kernel_cache.name_of(ino)
         is_stored = self._files.handles[opened.handle].opened.content is not None  # rsync opens what it just wrote
-        if entry is not None and is_stored and not flags & os.O_WRONLY and not opened.keep_cache and has_chunks(node):
+        if entry is not None and is_stored and not flags & os.O_WRONLY and opened.is_cold and has_chunks(node):
             asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._files.prefetcher.opened, *entry, node)
         return opened
 

@@ -70,6 +70,7 @@ class OpenedFile(NamedTuple):
 
     handle: int
     keep_cache: bool
+    is_cold: bool  # the kernel has no pages of this content
 
 
 class OpenFiles:
@@ -94,7 +95,8 @@ class OpenFiles:
         self.handles: HandleTable[FileHandle] = HandleTable()
         self._open = written.open_inodes if written is not None else {}
         self.open_inos = self._open.keys()
-        self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)  # the content whose pages the kernel has
+        self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)
+        """By ino, the content whose pages the kernel has; None if that is unknown."""
         self.ends = KnownEnds()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
@@ -164,15 +166,17 @@ class OpenFiles:
             opened.growth = None
         else:
             self._watch_growth(opened, node)
-        if self._cached_keys.get(node.ino) != opened.key:
+        is_new = self._cached_keys.get(node.ino) != opened.key
+        # an open that drops pages waits uninterruptibly for those that another program is reading from a silent home
+        if is_new and (node.ino in self._cached_keys or len(self._cached_keys) >= REMEMBERED_INODES):
             opened.dropping_handle = number
-        keeps_cache = not opened.dropping_handle
+        is_cold = is_new or bool(opened.dropping_handle)
         self._cached_keys[node.ino] = opened.key
-        if len(opened.handles) == 1 or not keeps_cache:
+        if len(opened.handles) == 1 or is_cold:
             opened.pages_key = opened.key
-        if opened.content is not None and not handle.writes and not keeps_cache:
+        if opened.content is not None and not handle.writes and is_cold:
             self.reader.prepare(opened.content)
-        return OpenedFile(number, keeps_cache)
+        return OpenedFile(number, not opened.dropping_handle, is_cold)
 
     def hold(self, node: Node, flags: int = os.O_RDONLY) -> int:
         """One more handle, of which the kernel knows nothing yet. Raises: as `open`."""
@@ -251,7 +255,7 @@ class OpenFiles:
 
     def invalidate_pages(self, ino: int) -> None:
         """Have the kernel drop a file's pages when it is opened next."""
-        self._cached_keys.pop(ino, None)
+        self._cached_keys[ino] = None
 
     def _look(self, opened: OpenInode, node: Node, counter: int) -> None:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
@@ -363,7 +367,7 @@ class OpenFiles:
             opened.content = self.reader.open(contents)
         if opened.key is None:
             pass  # `open` looks whether the kernel's pages are of this one
-        elif opened.seen == CHANGED_HERE and opened.ino in self._cached_keys:
+        elif opened.seen == CHANGED_HERE and self._cached_keys.get(opened.ino) is not None:
             self._cached_keys[opened.ino] = key  # the changes went through the kernel's pages
         else:
             self.invalidate_pages(opened.ino)  # it may have pages of both
