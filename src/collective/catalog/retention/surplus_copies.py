@@ -47,7 +47,7 @@ def is_surplus_here(writer: FeedWriter, version: Version, in_step: Container[str
     is_enough = not lacking or (
         len(placed) - len(lacking) >= store.replicas
         and not any(one in in_step for one in lacking)
-        and store.owner in in_step  # else `replicas` may be stale, and nobody replaces a lost copy
+        and store.owner in in_step  # else `replicas` may be stale, and no home replaces a lost copy
         and store.owner != own  # its chunks go without the week's delay
         and not store.is_orphaned
         and version[1] not in snapshot_versions(writer)
