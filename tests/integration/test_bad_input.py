@@ -31,6 +31,7 @@ def clear(outcome: Outcome, *words: str, code: int = 1) -> None:
         assert word in outcome.err, f"{word!r} is not in: {outcome.err}"
 
 
+@pytest.mark.long
 def test_missing_home(federation: Federation, tmp_path: Path) -> None:
     """A home that is not there is named, with the command that makes one."""
     nobody = Home(tmp_path / "nowhere", "nobody")
@@ -128,6 +129,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "-l", place], check=True)
 
 
+@pytest.mark.long
 def test_full_disk(federation: Federation, small_disk: Path, tmp_path: Path) -> None:
     """A file that does not fit is refused, what was there stays, and a smaller one still fits."""
     alice = federation.found("alice", storage_path=small_disk / "storage")

@@ -90,6 +90,7 @@ def test_a_second_process_takes_no_disk_for_the_first(alice: Home, tmp_path: Pat
     assert "enroll token --as node-02" in other.err
 
 
+@pytest.mark.long
 def test_variables_alone_found_a_home(tmp_path: Path, running: list[subprocess.Popen[bytes]]) -> None:
     """As in a container: it has the DataStores that they name. One whose disk is not mounted is not made anew."""
     home = Home(tmp_path / "home", "alice")

@@ -182,6 +182,7 @@ def test_mountpoints_that_cannot_be(federation: Federation, needs_fuse: None, tm
         assert "internal error" not in outcome.err
 
 
+@pytest.mark.long
 def test_a_separate_node(federation: Federation, tmp_path: Path) -> None:
     """A node certified by hand, configured by the plan's file, holds the chunks of a coordinator without storage."""
     alice = federation.found("alice", storage="")

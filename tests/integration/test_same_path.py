@@ -12,6 +12,8 @@ from support.homes import Federation, Home, wait_for
 from collective.cli.times import note_what_is_gone
 from collective.daemon.home_folder import HomeFolder
 
+pytestmark = pytest.mark.long
+
 OWN, BOBS = "@alice.media.collective", "@bob.media.collective"
 
 

@@ -177,7 +177,7 @@ async def run_until_killed(world: World, seed: int, kill_at: int, journals: Path
     return deaths[0] if deaths else None
 
 
-@pytest.mark.parametrize("seed", seeds(1, 8))
+@pytest.mark.parametrize("seed", seeds(0, 8))
 async def test_a_kill_at_every_await_loses_nothing(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whenever the mount dies: the next one brings everything it had been told to keep into the library, once."""
     monkeypatch.setattr(pipeline, "HOLD_SECONDS", 0.1)
