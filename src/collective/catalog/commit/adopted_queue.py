@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from collective.catalog.commit.outbox import DONE, REFUSED, WAITING, note_queued, renumber
+from collective.catalog.commit.outbox import DONE, REFUSED, WAITING, note_queued, removal_reason, renumber
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, VersionReference
 from collective.catalog.queries.reader import Reader
@@ -72,7 +72,7 @@ def follow_adoption(writer: FeedWriter, new: DataStore) -> None:
             WAITING,
             old.feed_id,
             REFUSED,
-            f"{old.owner} was removed",
+            removal_reason(old.owner),
         )
         database.execute("UPDATE staged SET feed_id = ?2 WHERE feed_id = ?1", old.feed_id, new.feed_id)
         database.execute(f"DELETE {_COMMITTED_BEFORE}", old.feed_id, new.feed_id)

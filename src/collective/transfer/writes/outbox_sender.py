@@ -297,7 +297,7 @@ class OutboxSender:
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
         except Refused as error:
-            if not any(f"{home} was removed" in error.message for home in (store.owner, self.catalog.own_domain)):
+            if not any(outbox.removal_reason(home) in error.message for home in (store.owner, self.catalog.own_domain)):
                 # raises too where the cause is a certificate, a clock or a wrong address, and not these changes
                 await self._send(store, (), compare_and_set=False)
             return error
