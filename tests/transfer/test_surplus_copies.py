@@ -1205,7 +1205,7 @@ async def test_a_pin_rests_and_can_be_removed_after_the_right_to_read_has_ended(
     service = PinService(world.carol, KeptCopies(world.carol, repair := Mock(), Mock()))
     await service.kept.tick(0.0)
     repair.fetch.assert_not_called()
-    assert "no longer read" in (await service.pin(Mock(), control_pb2.PinRequest())).pins[0].reason
+    assert "no right to read" in (await service.pin(Mock(), control_pb2.PinRequest())).pins[0].reason
     assert not (await service.pin(Mock(), control_pb2.PinRequest(path=path, undo=True))).pins
 
 

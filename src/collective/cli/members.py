@@ -104,7 +104,7 @@ def leave(yes: bool) -> None:
         raise Refused("nothing was done", "if that is what you want: collective federation leave --yes")
     say(f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}.")
     if reply.not_told:
-        then = "the other members will inform them" if reply.told else "tell them yourself"
+        then = "the other members will inform them" if reply.told else "inform their owners yourself"
         say(f"Could not be reached: {', '.join(reply.not_told)}; {then}.")
     say("The coordinator stops. To come back: collective coordinator --come-back")
 

@@ -166,11 +166,12 @@ class OpenFiles:
             opened.growth = None
         else:
             self._watch_growth(opened, node)
-        is_new = self._cached_keys.get(node.ino) != opened.key
+        is_uncached = self._cached_keys.get(node.ino) != opened.key
+        may_have_pages = node.ino in self._cached_keys or len(self._cached_keys) >= REMEMBERED_INODES
         # an open that drops pages waits uninterruptibly for those that another program is reading from a silent home
-        if is_new and (node.ino in self._cached_keys or len(self._cached_keys) >= REMEMBERED_INODES):
+        if is_uncached and may_have_pages:
             opened.dropping_handle = number
-        is_cold = is_new or bool(opened.dropping_handle)
+        is_cold = is_uncached or bool(opened.dropping_handle)
         self._cached_keys[node.ino] = opened.key
         if len(opened.handles) == 1 or is_cold:
             opened.pages_key = opened.key

@@ -58,7 +58,7 @@ class PinService:
         for one in pins.pinned(self.catalog.writer):
             # `readable` is false also while a new key is on its way
             may_read = one.store.readable or self.catalog.reader.may_read_here(one.store.feed_id, now)
-            reason = "" if may_read else "this home may no longer read it; `collective unpin` frees the space"
+            reason = "" if may_read else "this home has no right to read it; `collective unpin` ends the pin"
             row = reply.pins.add(path=one.path, owner=one.store.owner, reason=reason)
             for _, size_bytes in pins.pinned_versions(self.catalog.writer, one):
                 row.files += 1
