@@ -25,7 +25,7 @@ from collective.catalog.entries.entry import build_entry
 from collective.catalog.requests.planners import PathChange
 from collective.catalog.rights import revoke
 from collective.core.errors import CollectiveError
-from collective.health.rollback_status import returned_rights_findings
+from collective.health.rollback_status import lost_changes_findings, returned_rights_findings
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 R, W, D = feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE
@@ -80,6 +80,21 @@ def hand_back(federation: TestFederation, alice: Catalog, *entries: bytes) -> No
         alice.receiver.take_returned(entry)
         while maintenance.maintain(alice.writer, federation.clock.wall()):
             continue
+
+
+def test_lost_changes_are_reported_until_all_are_returned(federation: TestFederation, alice: Catalog) -> None:
+    def reported(days=0):
+        return str(list(lost_changes_findings(alice.reader, federation.clock.wall() + days * 86_400)))
+
+    (store,) = alice.reader.own_datastores()
+    alice, tail = lost_tail(
+        federation, alice, lambda home: put(home, b"/media/a"), lambda home: put(home, b"/media/b"), feed=store.feed_id
+    )
+    hand_back(federation, alice, *tail[:-1])
+    assert "lacks the last changes in /media," in reported()
+    assert reported(days=8) == "[]"
+    hand_back(federation, alice, tail[-1])
+    assert reported() == "[]"
 
 
 @pytest.mark.parametrize("heads_are_left", [True, False])

@@ -9,6 +9,7 @@ from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
+from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import pages_wanted
 from collective.catalog.recovery.returned_rights import rights_returned_at
 from collective.health.finding import Finding
@@ -78,6 +79,19 @@ def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
                 "datastore-incomplete",
                 name,
             )
+
+
+def lost_changes_findings(reader: Reader, now: float) -> Iterator[Finding]:
+    """For a week after a loss; `now` in seconds since 1970."""
+    if feeds := set(feeds_with_lost_entries(reader, now - SHOWN_SECONDS)):
+        paths = {store.feed_id: store.path.decode(errors="replace") for store in reader.datastores()}
+        names = ", ".join(sorted({paths.get(feed_id, "a DataStore that was created since") for feed_id in feeds}))
+        yield Finding(
+            "warning",
+            f"the restored database lacks the last changes in {names}, and no other home has returned them",
+            "compare the newest files with their originals, and store again what is missing; this is shown for a week",
+            "changes-lost",
+        )
 
 
 def returned_rights_findings(reader: Reader, now: float) -> Iterator[Finding]:

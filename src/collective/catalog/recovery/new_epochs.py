@@ -8,6 +8,7 @@ from collective.catalog.feeds.contacts import begin_contacts
 from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, excused, lists_no_others, not_responded
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import note_unanswered
+from collective.catalog.recovery.lost_entries import note_lost_entries
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.returned_rights import note_returned_rights
 from collective.wire import feed_pb2
@@ -32,9 +33,11 @@ def open_epochs(writer: FeedWriter) -> bool:
         )
         if opening:
             want_pages(writer)
-        if writer.own_member_feed() in opening:
-            note_returned_rights(writer)
         for feed_id in opening:
+            if feed_id == writer.own_member_feed():
+                note_returned_rights(writer)
+            elif feed_id != writer.root_feed_id:
+                note_lost_entries(writer, feed_id)
             open_epoch(writer, feed_id)
         note_unanswered(writer, not_responded(writer))
         if not excused(writer) - writer.member_responses.answered:
@@ -42,6 +45,7 @@ def open_epochs(writer: FeedWriter) -> bool:
                 # all members answered and none knows what it was: it never left this home
                 writer.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
                 writer.member_responses.lost.add(feed_id)
+                note_lost_entries(writer, feed_id)
                 writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():
         writer.heads_kept.settle()
