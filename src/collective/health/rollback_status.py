@@ -89,7 +89,8 @@ def lost_changes_findings(reader: Reader, now: float) -> Iterator[Finding]:
         yield Finding(
             "warning",
             f"the restored database lacks the last changes in {names}, and no other home has returned them",
-            "compare the newest files with their originals, and store again what is missing; this is shown for a week",
+            "store again what is missing, or restore a newer copy of the database before this warning ends, a week"
+            " after the recovery (the manual: An old database)",
             "changes-lost",
         )
 
