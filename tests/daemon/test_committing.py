@@ -112,6 +112,7 @@ class Coordinator:
         holder = self.holders[made] = SimpleNamespace(
             give_up=give_up, to_claim=lambda: [(STORE, inode) for inode in unsent], waiting_bytes=int, base_versions=set
         )
+        holder.give_up_if_idle = lambda store_id, inode: False
         task = asyncio.create_task(made.run(holder))
         self.tasks.append(task)
         await until(lambda: made.leases_valid_until() > CLOCK.monotonic())
@@ -513,3 +514,27 @@ async def test_each_lease_beyond_the_limit_recalls_the_oldest(
     await until(lambda: recalled == [1])
     coordinator.service.created(1, [(STORE, 4)])
     await until(lambda: recalled == [1, 2])
+
+
+async def test_a_busy_lease_does_not_delay_the_idle_ones_of_its_batch(coordinator: Coordinator) -> None:
+    await coordinator.start()
+    first, recalled, _ = await coordinator.mount()
+    second, _, _ = await coordinator.mount()
+    submitted = asyncio.Event()
+
+    async def give_up(store_id: bytes, inode: int) -> None:
+        recalled.append(inode)
+        await submitted.wait()
+
+    coordinator.holders[first].give_up = give_up
+    coordinator.holders[first].give_up_if_idle = lambda store_id, inode: inode != 7
+    coordinator.service.created(1, [(STORE, inode) for inode in range(leases.LEASES_PER_SESSION + 1)])
+    waiting = asyncio.create_task(leased(second, 7))
+    await leased(second, 8)
+    await until(lambda: recalled == [7])
+    assert not waiting.done()
+    submitted.set()
+    await waiting
+    await coordinator.service.close()
+    assert recalled == [7]
+    assert coordinator.service.table.all_held(CLOCK.monotonic()) == []

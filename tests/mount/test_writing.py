@@ -466,6 +466,19 @@ async def test_two_folders_moved_into_each_other_at_once_stay_reachable(home: Ho
         assert names_in(mount, above[inner]) == []
 
 
+async def test_a_lease_with_unsent_changes_is_not_idle(home: Home) -> None:
+    mount = await home.mount()
+    made = await mount.files.make(top(mount), b"folder", folder())
+    await create(mount, made.ino, b"file", b"data")
+    nodes = made, mount.files.lookup(made.ino, b"file")
+    assert not any(mount.writing.give_up_if_idle(node.store_id, node.number) for node in nodes)
+    await mount.settled()
+    assert all(mount.writing.give_up_if_idle(node.store_id, node.number) for node in nodes)
+    home.coordinator.holders.clear()
+    await create(mount, made.ino, b"next", b"data")
+    assert (made.store_id, made.number) in home.coordinator.holders, "it asked again"
+
+
 async def test_a_held_lease_costs_no_call(home: Home) -> None:
     mount = await home.mount()
     made = await mount.files.make(top(mount), b"folder", folder())

@@ -79,6 +79,10 @@ class LeaseHolder(Protocol):
         """A lease is recalled: return when nothing changes under it any more, and all that was changed is submitted."""
         ...
 
+    def give_up_if_idle(self, store_id: bytes, inode: int) -> bool:
+        """Stop using a lease; whether all that was changed under it is submitted."""
+        ...
+
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
         """Return when what was changed at these paths is submitted. Raises: why some of it is not."""
         ...

@@ -66,7 +66,7 @@ class Writer:
         self.journal = journal
         self._observer = observer
         dirty = DirtyTable(StorageNeed(committer.space, clock.monotonic))
-        leases = Leases(committer, lambda *key: self.write_back.settle(*key), clock.monotonic)
+        self._leases = leases = Leases(committer, lambda *key: self.write_back.settle(*key), clock.monotonic)
         self.view = view = TreeView(library, leases, dirty, committer, author.domain, clock.monotonic)
         self.write_back: WriteBack = WriteBack(
             journal,
@@ -100,6 +100,10 @@ class Writer:
         journal.recovered = ()  # else they take memory for as long as the mount runs
         self.to_claim, self.give_up = self.write_back.to_claim, leases.give_up
         self.waiting_bytes, self.base_versions = dirty.need.taken_bytes, dirty.base_versions
+
+    def give_up_if_idle(self, store_id: bytes, inode: int) -> bool:
+        self._leases.stop_using((store_id, inode))
+        return self.write_back.is_settled(store_id, inode)
 
     async def __aenter__(self) -> Writer:
         await self.write_back.__aenter__()

@@ -1437,17 +1437,23 @@ class RecallRequest(_message.Message):
 
     STORE_ID_FIELD_NUMBER: _builtins.int
     INODE_FIELD_NUMBER: _builtins.int
+    IF_IDLE_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     inode: _builtins.int
+    @_builtins.property
+    def if_idle(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseDirectoryRequest]:
+        """instead: many leases, answered at once"""
+
     def __init__(
         self,
         *,
         store_id: _builtins.bytes = ...,
         inode: _builtins.int = ...,
+        if_idle: _abc.Iterable[Global___LeaseDirectoryRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["inode", b"inode", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_idle", b"if_idle", "inode", b"inode", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1455,14 +1461,23 @@ Global___RecallRequest: _TypeAlias = RecallRequest  # noqa: Y015
 
 @_typing.final
 class RecallReply(_message.Message):
+    """the directory is not changed from memory any more; what was changed is submitted"""
+
     DESCRIPTOR: _descriptor.Descriptor
+
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def given_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """for each of `if_idle`; mounts of earlier releases leave it empty"""
 
     def __init__(
         self,
+        *,
+        given_up: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -363,6 +363,9 @@ class CoordinatorClient:
         """The coordinator wants a lease back; answered when it is given up and what was changed there is submitted."""
         if caller.connection is not self._connection:
             raise Refused("that lease ended with its connection")
+        if request.if_idle:
+            given_up = [holder.give_up_if_idle(one.store_id, one.inode) for one in request.if_idle]
+            return lane_pb2.RecallReply(given_up=given_up)
         await holder.give_up(request.store_id, request.inode)
         return lane_pb2.RecallReply()
 

@@ -131,11 +131,14 @@ class Leases:
     async def give_up(self, store_id: bytes, inode: int) -> None:
         """Recalled: stop using the lease now; return when the coordinator has everything that was changed under it,
         except what waits for a stalled upload. May be repeated."""
-        key = store_id, inode
+        self.stop_using((store_id, inode))
+        await self._settle(store_id, inode)
+
+    def stop_using(self, key: DirectoryKey) -> None:
+        """Also a grant that is on its way."""
         self._held.pop(key, None)
         if key in self._asking:
             self._recalled.add(key)
-        await self._settle(store_id, inode)
 
     async def past_outage(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
         """What `ask` gets, asked again while it is Unreachable; the caller's deadline ends that. `may_be_elsewhere`: it

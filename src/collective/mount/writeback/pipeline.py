@@ -502,6 +502,12 @@ class WriteBack:
             while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
                 await self._finished_unless_stalled(queue, removals, is_patient=False)
 
+    def is_settled(self, store_id: bytes, inode: int) -> bool:
+        """Whether `settle` has nothing to wait for."""
+        queue = self._queues.get(store_id)
+        has_names = queue is not None and queue.schedule.changing_names_in(inode)
+        return not has_names and self.dirty.find(store_id, inode) is None
+
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
         database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays. So do

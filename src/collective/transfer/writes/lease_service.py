@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from collective.core.clock import Clock
@@ -28,6 +28,7 @@ from collective.net.calls import CLAIM, FLUSH, LEASE_DIRECTORY, RECALL, RENEW
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.nodes.free_space import StorageSpace
+from collective.transfer.time_slices import by_count
 from collective.transfer.writes.lease_table import REST_TERM_SECONDS, TERM_SECONDS, Directory, LeaseTable
 from collective.transfer.writes.orphaned_journals import OrphanedJournals
 from collective.wire import control_pb2, lane_pb2
@@ -40,6 +41,7 @@ RECALL_SECONDS = 15.0  # a holder that renews and does not answer for so long ha
 FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fail
 RECONNECT_SECONDS = 1.0  # a mount dials at least this often
 STOP_SECONDS = 2.0
+LEASES_PER_RECALL = 1024  # 47 KiB at most, of the 64 that a request may have
 _SILENT = "its process is suspended or hangs"
 _SESSION = "lease session"
 
@@ -295,8 +297,31 @@ class LeaseService:
 
     def _recall_oldest(self, session: int) -> None:
         """Follows every grant: leases that pile up would be recalled all at once, which stalls both processes."""
-        for oldest in self.table.over_limit(session):
-            self._start_recall(session, oldest)
+        self._start_batches(session, self.table.over_limit(session))
+
+    def _start_batches(self, session: int, directories: Iterable[Directory]) -> None:
+        due = [directory for directory in directories if (session, directory) not in self._recalls]
+        for batch in by_count(due, LEASES_PER_RECALL):
+            task = self._tasks.start(self._recall_batch(session, batch))
+            self._recalls.update(((session, directory), task) for directory in batch)
+
+    async def _recall_batch(self, session: int, directories: Sequence[Directory]) -> None:
+        """Recall the idle leases with one call, then the others one by one: each of those may wait for an upload."""
+        request = lane_pb2.RecallRequest()
+        for directory in directories:
+            self.table.recall(session, directory)
+            request.if_idle.add(store_id=directory[0], inode=directory[1])
+        if (connection := self._connections.get(session)) is not None:
+            with suppress(CollectiveError):
+                reply = await RECALL.ask(connection, request, TERM_SECONDS)
+                for directory in itertools.compress(directories, reply.given_up):
+                    self.table.give_up(session, directory)
+        for directory in directories:
+            del self._recalls[session, directory]
+        self._wake()
+        now = self._clock.monotonic()
+        if left := [self._start_recall(session, one) for one in directories if self.table.holder(one, now) == session]:
+            await asyncio.wait(left)
 
     def _start_recall(self, session: int, directory: Directory) -> asyncio.Task[None]:
         """Start a recall, unless one is under way: callers share it."""
@@ -360,9 +385,10 @@ class LeaseService:
         self._closing = True
         self.table.quiet_until = float("inf")
         held = self.table.all_held(self._clock.monotonic())
-        recalls = [self._start_recall(session, directory) for session, directory in held]
-        if recalls:
-            await asyncio.wait(recalls, timeout=STOP_SECONDS)
+        for session in {session for session, _ in held}:
+            self._start_batches(session, (directory for holder, directory in held if holder == session))
+        if self._recalls:
+            await asyncio.wait(set(self._recalls.values()), timeout=STOP_SECONDS)
         await self._tasks.cancel()
         self._unmark_if_idle(self._clock.monotonic())
 

@@ -33,7 +33,8 @@ TERM_SECONDS = 3.0  # docs/protocol/leases.md, what it costs
 REST_TERM_SECONDS = 12.0  # of a session without leases: no other mount waits for its end
 MINIMUM_HOLD_SECONDS = 0.010  # against two mounts that take a directory from each other at every file
 BUSY_RETRY_SECONDS = 0.010
-LEASES_PER_SESSION = 8192  # then the oldest is recalled; a mount rarely changes more directories at once
+LEASES_PER_SESSION = 8192  # then the oldest are recalled; a mount rarely changes more directories at once
+RECALLED_SHARE = 32  # at that limit, one in so many: a call for each lease would add a tenth to the cost of a file
 
 Directory = tuple[bytes, int]
 """(store id, inode number within the store)"""
@@ -190,7 +191,9 @@ class LeaseTable:
     def over_limit(self, session: int) -> list[Directory]:
         """The oldest leases of a session that has too many; to be recalled."""
         standing = self._sessions.get(session)
-        return list(islice(standing.held, max(0, len(standing.held) - LEASES_PER_SESSION))) if standing else []
+        if standing is None or (excess := len(standing.held) - LEASES_PER_SESSION) <= 0:
+            return []
+        return list(islice(standing.held, excess + LEASES_PER_SESSION // RECALLED_SHARE))
 
     def all_held(self, now: float) -> list[tuple[int, Directory]]:
         """Every lease that is out: (session, directory)."""
