@@ -75,9 +75,9 @@ class World:
         self.objects = Objects()
         self.clock = ManualClock()
 
-    def open(self, node: str = "node-02", member: str = "alice") -> ChunkStore:
+    def open(self, node: str = "node-02", member: str = "alice", ca_key_hash: bytes = b"key") -> ChunkStore:
         address = f"{node}@{member}.media.collective"
-        bucket = Bucket.open(self.objects, "s3://films/a", self.folder / node, address, self.clock)
+        bucket = Bucket.open(self.objects, "s3://films/a", self.folder / node, address, ca_key_hash, self.clock)
         return ChunkStore(bucket, capacity_bytes=1 << 30)
 
     def names(self) -> list[str]:
@@ -360,6 +360,18 @@ async def test_the_bucket_of_another_member_is_left_alone(world: World) -> None:
     with pytest.raises(Misconfigured, match="has the data of node-02@alice"):
         world.open("node-03", "bob")
     assert world.objects.list("owner").collect() == before
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_the_bucket_of_another_home_of_the_same_name_is_left_alone(world: World, is_upgraded: bool) -> None:
+    """As after `federation init` in place of `recover`."""
+    await world.open().close()
+    if is_upgraded:
+        world.objects.delete(f"owner/home-{b'key'.hex()}")
+        await world.open().close()
+    with pytest.raises(Misconfigured, match="another home of this name"):
+        world.open("node-03", ca_key_hash=b"other")
+    await world.open().close()
 
 
 async def test_a_chunk_with_two_objects_is_one_chunk(world: World, make_chunk: MakeChunk) -> None:

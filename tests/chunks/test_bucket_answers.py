@@ -152,8 +152,8 @@ class Node:
         self.home, self.clock, self.chunks = HomeFolder(folder), ManualClock(), chunks
         self.store = self.open()
 
-    def open(self) -> ChunkStore:
-        opened = open_bucket(self.home, "node-02", "node-02@alice.media.collective", "s3://films/a", self.clock)
+    def open(self, url: str = "s3://films/a") -> ChunkStore:
+        opened = open_bucket(self.home, "node-02", "node-02@alice.media.collective", b"key", url, self.clock)
         return ChunkStore(opened, capacity_bytes=1 << 30)
 
     def wait(self, seconds: float) -> None:

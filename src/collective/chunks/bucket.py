@@ -2,6 +2,7 @@
 
     chunks/ab/<id>-<size>-<random>   encrypted bytes and trailer, as in a disk's file
     owner/<number>-<random>          marker of the node that has the bucket: the last one
+    owner/home-<hash>                empty; names the home by its member CA's key
     trial                            zeros, written and deleted to learn whether the store takes chunks again
 
 The index lies on the node's machine and says what is here. Listings add to it. A chunk is lost when its object was
@@ -45,6 +46,7 @@ LOOK_SECONDS = 3.0  # that one call of `look` spends on each of its tasks, about
 NO_LIMIT_BYTES = 1 << 62  # an object store does not say what is free: the pledge alone counts
 LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
+HOME_MARKER = "owner/home-"
 
 Fetch = Callable[[Sequence[tuple[int, int]]], list[memoryview]]
 Retries = dict[ObjectName, None]  # a queue that threads can add to and remove from
@@ -130,56 +132,63 @@ class Bucket:
         self.marker = self._node = ""
 
     @classmethod
-    def open(cls, objects: Objects, url: str, directory: Path, node: str, clock: Clock) -> Bucket:
+    def open(cls, objects: Objects, url: str, directory: Path, node: str, ca_key_hash: bytes, clock: Clock) -> Bucket:
         """Take the bucket for this node. Blocks; the first time, until all its chunks are listed.
 
-        Raises: Unreachable, Misconfigured (another node has taken it, it is another one, or another member's).
+        Raises: Unreachable, Misconfigured (another node has taken it, it is another one, or another home's).
         """
         bucket = cls(objects, url, directory, clock)
         try:
-            bucket._take(node)
+            bucket._take(node, f"{HOME_MARKER}{ca_key_hash.hex()}")
         except BaseException:
             bucket.close()
             raise
         return bucket
 
-    def _take(self, node: str) -> None:
+    def _take(self, node: str, home_marker: str) -> None:
         """Only a new index needs a write, so a full store can be read and emptied."""
         self._node = node
-        markers = self._markers()
-        if not self._index.is_new:
+        listing = self._client.sizes("owner")
+        markers, homes = _node_markers(listing), {path for path in listing if path.startswith(HOME_MARKER)}
+        if self._index.is_new:
+            self._refuse_another_homes(markers, has_other_key=bool(homes) and home_marker not in homes)
+            self._begin_index(markers)
+        else:
             self.marker = self._index.owner()
             self._check(markers, Misconfigured)
-            return
-        if markers:
-            self._refuse_another_members(markers[-1])
+        if home_marker not in homes:
+            with contextlib.suppress(Unreachable):  # the next start tries again
+                self._client.put(home_marker, b"")
+
+    def _begin_index(self, markers: Sequence[str]) -> None:
         number = int(markers[-1].partition("-")[0]) + 1 if markers else 1
         self.marker = f"{number:08}-{secrets.token_hex(8)}"
-        self._client.put(f"owner/{self.marker}", node.encode())
+        self._client.put(f"owner/{self.marker}", self._node.encode())
         with ThreadPoolExecutor(LISTINGS_AT_ONCE) as pool:
             listings = pool.map(self._list, range(FOLDERS))
             found = {name.id: name for sizes in listings for name in sizes if sizes[name] == _object_bytes(name)}
         self._index.begin(self.marker, found.values())  # one object of a chunk, as in `_compare`
 
-    def _refuse_another_members(self, marker: str) -> None:
+    def _refuse_another_homes(self, markers: Sequence[str], *, has_other_key: bool) -> None:
         """This home would delete what it does not know. Raises: Misconfigured, Unreachable."""
-        other = self._node_of(marker)
+        other = self._node_of(markers[-1]) if markers else self._node
         if other.partition("@")[2] != self._node.partition("@")[2]:
             raise Misconfigured(
                 f"{self._url} has the data of {other}, which is another home's",
                 "give each home a prefix of its own: s3://BUCKET/HOME; if that home is gone for good, delete what is"
                 " below owner/ there",
             ).local()
+        if has_other_key:
+            raise Misconfigured(
+                f"{self._url} has the chunks of another home of this name, which this one would delete after a week",
+                "bring that home back with `collective recover`, or give this one another prefix; if this home takes"
+                " its place, or it is gone for good, delete what is below owner/ there",
+            ).local()
 
     def close(self) -> None:
         self._index.close()
 
     # ------------------------------------------------------------ whose bucket it is
-
-    def _markers(self) -> list[str]:
-        """Of all nodes that ever had the bucket, the present one last. Raises: Unreachable."""
-        names = (path.rpartition("/")[2] for path in self._client.sizes("owner"))
-        return sorted(name for name in names if re.fullmatch("[0-9]{8}-[0-9a-f]{16}", name))
 
     def _node_of(self, marker: str) -> str:
         return bytes(self._client.get(f"owner/{marker}")).decode(errors="replace")
@@ -200,7 +209,7 @@ class Bucket:
     def ensure_ours(self) -> None:
         """Raises: Misconfigured (another node has the bucket now); Unreachable, also while the marker is missing: a
         store that started without its disks may get them back."""
-        self._check(self._markers(), Unreachable)
+        self._check(_node_markers(self._client.sizes("owner")), Unreachable)
 
     def _check(self, markers: Sequence[str], kind: type[Misconfigured | Unreachable]) -> None:
         if self.marker not in markers:  # a listing may lack names
@@ -445,6 +454,12 @@ class Bucket:
                     here.add(name.id)
                     found(name.id, name.size_bytes)
         self._unlisted = {name for name, why in known.items() if not why and sizes.get(name) != _object_bytes(name)}
+
+
+def _node_markers(paths: Iterable[str]) -> list[str]:
+    """Of all nodes that ever had the bucket, the present one last."""
+    names = (path.rpartition("/")[2] for path in paths)
+    return sorted(name for name in names if re.fullmatch("[0-9]{8}-[0-9a-f]{16}", name))
 
 
 def _retry(names: Retries, attempt: Callable[[ObjectName], None]) -> Iterator[None]:

@@ -198,12 +198,13 @@ def disk_size_bytes(folder: Path) -> int:
 
 async def _open_store(home: HomeFolder, settings: NodeSettings, credentials: Credentials, clock: Clock) -> ChunkStore:
     """Open the bucket, or the disk."""
+    address, ca_key_hash = str(credentials.identity.address), certified_key_hash(credentials.member_ca)
     if not bucket_of(settings.storage_path)[0]:
-        return await _open_disk(home, settings, certified_key_hash(credentials.member_ca))
+        return await _open_disk(home, settings, ca_key_hash)
     from collective.daemon.object_stores import open_bucket  # its library is of use to these nodes alone
 
     bucket = await asyncio.to_thread(
-        open_bucket, home, settings.name, str(credentials.identity.address), settings.storage_path, clock
+        open_bucket, home, settings.name, address, ca_key_hash, settings.storage_path, clock
     )
     return ChunkStore(bucket, settings.storage_bytes)
 

@@ -40,7 +40,7 @@ FORMS = {  # the library ends in a panic at what does not fit into an address or
 }
 
 
-def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Clock) -> Bucket:
+def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, url: str, clock: Clock) -> Bucket:
     """Take a bucket for the node of this name, whose `address` others are shown. Blocks. Raises: Misconfigured,
     Unreachable."""
     name, prefix = bucket_of(url)
@@ -76,7 +76,7 @@ def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Cloc
         )
     except (BaseError, OSError, ValueError) as error:
         raise Misconfigured(f"{url} cannot be opened: {error}", "look at the AWS_ variables") from error
-    return Bucket.open(objects, url, home.path / f"{node}.bucket", address, clock)
+    return Bucket.open(objects, url, home.path / f"{node}.bucket", address, ca_key_hash, clock)
 
 
 def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
