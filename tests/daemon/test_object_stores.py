@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from collective.chunks.object_index import INDEX_FILE, ObjectIndex
 from collective.core.errors import Misconfigured
+from collective.daemon.home_folder import HomeFolder
+from collective.daemon.node import refuse_other_backend
 from collective.daemon.object_stores import s3_settings
 
 KEY = {"AWS_ACCESS_KEY_ID": "variable", "AWS_SECRET_ACCESS_KEY": "variable"}
@@ -42,3 +46,20 @@ def test_a_malformed_file_is_not_quoted(tmp_path: Path, text: str) -> None:
     with pytest.raises(Misconfigured, match="credentials cannot be read") as raised:
         s3_settings({"AWS_SHARED_CREDENTIALS_FILE": str(file), "AWS_CONFIG_FILE": str(tmp_path / "none")})
     assert "hunter2" not in str(raised.value)
+
+
+def test_a_node_does_not_change_between_disk_and_bucket_by_mistake(tmp_path: Path) -> None:
+    home, disk_note, index = HomeFolder(tmp_path), tmp_path / "node-01.disk", tmp_path / "node-01.bucket" / INDEX_FILE
+    index.parent.mkdir()
+    ObjectIndex(index).close()  # as after a start with a wrong key
+    refuse_other_backend(home, "node-01", "/disk")
+    disk_note.touch()
+    with pytest.raises(Misconfigured, match="not in s3://films"):
+        refuse_other_backend(home, "node-01", "s3://films")
+    with closing(ObjectIndex(index)) as taken:
+        taken.begin("marker", [])
+    for place in ("/disk", "s3://films"):
+        refuse_other_backend(home, "node-01", place)
+    disk_note.unlink()
+    with pytest.raises(Misconfigured, match="in a bucket, not in /disk"):
+        refuse_other_backend(home, "node-01", "/disk")

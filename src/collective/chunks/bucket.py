@@ -28,7 +28,7 @@ from collective.chunks.backend import FOLDERS, GONE, NewChunk, OnFound, OnLost
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
-from collective.chunks.object_index import SUFFIX_BYTES, ObjectIndex, ObjectName
+from collective.chunks.object_index import INDEX_FILE, SUFFIX_BYTES, ObjectIndex, ObjectName
 from collective.chunks.write_breaker import WriteBreaker
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
@@ -118,7 +118,7 @@ class Bucket:
             (directory / "heads").mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             raise disk_error(error, f"the folder {directory} cannot be made") from error
-        self._index = ObjectIndex(directory / "index.db")
+        self._index = ObjectIndex(directory / INDEX_FILE)
         self._gate = threading.Lock()  # held while objects are deleted, and while a listing is compared
         self._arriving: set[ObjectName] = set()  # being written, not yet in the index
         self._leaving: Retries = {}  # out of the index, not yet deleted

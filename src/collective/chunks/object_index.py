@@ -8,6 +8,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -15,6 +16,7 @@ from collective.chunks.backend import GONE
 from collective.core.errors import Full, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 
+INDEX_FILE = "index.db"
 SUFFIX_BYTES = 4
 
 _SCHEMA = """
@@ -150,3 +152,11 @@ class ObjectIndex:
         whole = "SELECT 1 FROM objects WHERE id = broken.id AND reason = ''"
         count = f"SELECT count(*) FROM objects broken WHERE reason <> '' AND reason <> ? AND NOT EXISTS ({whole})"
         return int(self._run(count, (GONE,))[0][0])
+
+
+def has_index(directory: Path) -> bool:
+    """Whether a node has taken a bucket; a start that failed leaves an empty database. Raises: Misconfigured."""
+    if not (directory / INDEX_FILE).exists():
+        return False
+    with closing(ObjectIndex(directory / INDEX_FILE)) as index:
+        return not index.is_new

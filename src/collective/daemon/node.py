@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from collective.chunks import ChunkStore, OtherDisk, Scrubber, is_served
+from collective.chunks.object_index import has_index
 from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import SPIN_UP_SECONDS, ElasticPool
@@ -196,8 +197,28 @@ def disk_size_bytes(folder: Path) -> int:
     return 0
 
 
+def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
+    """A node that went from a disk to a bucket, or back, would start empty, and its home would report all as lost.
+    One that has had both may use either. Blocks. Raises: Misconfigured."""
+    disk_note, index = home.path / f"{node}.disk", home.path / f"{node}.bucket"
+    is_bucket = bool(bucket_of(place)[0])
+    if is_bucket and disk_note.exists() and not has_index(index):
+        raise Misconfigured(
+            f"{node} has its chunks in {noted_disk(home, node) or 'a folder'}, not in {place}",
+            "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
+            f"if that disk is empty or gone for good: rm {shlex.quote(str(disk_note))}",
+        )
+    if not is_bucket and not disk_note.exists() and has_index(index):
+        raise Misconfigured(
+            f"{node} has its chunks in a bucket, not in {place}",
+            "start with --storage-path s3://BUCKET/PREFIX as before; "
+            f"if that bucket is empty or gone for good: rm -r {shlex.quote(str(index))}",
+        )
+
+
 async def _open_store(home: HomeFolder, settings: NodeSettings, credentials: Credentials, clock: Clock) -> ChunkStore:
     """Open the bucket, or the disk."""
+    await asyncio.to_thread(refuse_other_backend, home, settings.name, settings.storage_path)
     address, ca_key_hash = str(credentials.identity.address), certified_key_hash(credentials.member_ca)
     if not bucket_of(settings.storage_path)[0]:
         return await _open_disk(home, settings, ca_key_hash)
