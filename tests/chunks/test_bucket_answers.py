@@ -16,7 +16,7 @@ from support.clocks import ManualClock
 
 from collective.chunks import ChunkStore, EncryptedChunk, bucket, object_client
 from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS
-from collective.core.errors import Unreachable
+from collective.core.errors import Misconfigured, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.daemon import object_stores
 from collective.daemon.home_folder import HomeFolder
@@ -303,6 +303,14 @@ async def test_a_store_that_takes_only_small_objects_is_reported_until_it_takes_
 async def test_the_endpoint_may_be_written_in_capitals(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     await node.store.close()
     monkeypatch.setenv("AWS_ENDPOINT_URL", os.environ["AWS_ENDPOINT_URL"].upper())
+    node.store = node.open()
+
+
+async def test_no_address_ends_in_a_panic(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    await node.store.close()
+    with pytest.raises(Misconfigured, match="look at the bucket's name"):
+        node.open("s3://my films/a")
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "")
     node.store = node.open()
 
 

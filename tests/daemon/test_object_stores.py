@@ -63,3 +63,11 @@ def test_a_node_does_not_change_between_disk_and_bucket_by_mistake(tmp_path: Pat
     disk_note.unlink()
     with pytest.raises(Misconfigured, match="in a bucket, not in /disk"):
         refuse_other_backend(home, "node-01", "/disk")
+
+
+@pytest.mark.parametrize("section", ["", "services = own\n[services own]\n"])
+def test_an_endpoint_for_s3_alone_is_found(tmp_path: Path, section: str) -> None:
+    """Without it the requests would go to AWS. An empty AWS_PROFILE means the default."""
+    (file := tmp_path / "config").write_text(f"[default]\n{section}s3 =\n  a = b\n  endpoint_url = http://[::1]:8333\n")
+    variables = {"AWS_CONFIG_FILE": str(file), "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "none"), "AWS_PROFILE": ""}
+    assert s3_settings(KEY | variables)["endpoint"] == "http://[::1]:8333"

@@ -27,6 +27,7 @@ HINTS = {  # by what the cause says; the first that fits
     "NoSuchBucket": "make the bucket; its name, and AWS_ENDPOINT_URL, may be mistyped",
     "TimeTooSkewed": "set the clock of this machine, or of the store",
     "HeaderMalformed|PermanentRedirect|region": "set AWS_REGION to the bucket's region",
+    "[Vv]irtual.host": "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true and AWS_ENDPOINT_URL=https://BUCKET.HOST",
     "ExpiredToken": "write a new key and session token to ~/.aws/credentials",
     "[Qq]uota|StorageFull|Insufficient|cap exceeded": "raise the limit at the object store, or make room there",
     "InvalidObjectState": "restore the archived objects, and remove the lifecycle rule that archives them",

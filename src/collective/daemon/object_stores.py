@@ -47,6 +47,9 @@ def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, u
     settings = s3_settings(os.environ)
     endpoint = settings.get("endpoint", "")
     authorities = settings.pop("root_certificate", "")
+    for variable in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
+        if os.environ.get(variable) != settings.get("endpoint"):
+            os.unsetenv(variable)  # the library reads them too, even empty ones
 
     def current_key() -> S3Credential:
         """Another program renews temporary keys in the file."""
@@ -70,13 +73,19 @@ def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, u
             client_options={
                 "allow_http": endpoint.lower().startswith("http://"),
                 "timeout": timedelta(seconds=REQUEST_SECONDS),
-                **({"root_certificate": Path(authorities).read_bytes()} if authorities else {}),
+                **({"root_certificate": Path(os.path.expanduser(authorities)).read_bytes()} if authorities else {}),
             },
             retry_config={"max_retries": RETRIES, "retry_timeout": timedelta(seconds=RETRY_SECONDS)},
         )
     except (BaseError, OSError, ValueError) as error:
-        raise Misconfigured(f"{url} cannot be opened: {error}", "look at the AWS_ variables") from error
-    return Bucket.open(objects, url, home.path / f"{node}.bucket", address, ca_key_hash, clock)
+        raise Misconfigured(f"{url} cannot be opened: {error}", "look at the prefix and the AWS_ variables") from error
+    try:
+        return Bucket.open(objects, url, home.path / f"{node}.bucket", address, ca_key_hash, clock)
+    except BaseException as error:
+        if type(error).__name__ != "PanicException":  # the library's answer to a malformed URL; it cannot be imported
+            raise
+        hint = "look at the bucket's name, and at the host and port in AWS_ENDPOINT_URL"
+        raise Misconfigured(f"{url} cannot be opened: no request can be made of its address", hint) from error
 
 
 def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
@@ -85,7 +94,7 @@ def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
     Raises: Misconfigured for a malformed setting, and without a key: the library would ask a machine of the network
     for one.
     """
-    profile = environment.get("AWS_PROFILE", "default")
+    profile = environment.get("AWS_PROFILE") or "default"
     kept = configparser.ConfigParser(interpolation=None)
     files = {
         environment.get("AWS_CONFIG_FILE") or "~/.aws/config": f"profile {profile}",
@@ -111,16 +120,24 @@ def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
         "region": environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION") or section.get("region"),
         "endpoint": environment.get("AWS_ENDPOINT_URL_S3")
         or environment.get("AWS_ENDPOINT_URL")
-        or section.get("endpoint_url"),
+        or _nested_endpoint(kept.get(f"services {section.get('services')}", "s3", fallback=""))
+        or section.get("endpoint_url")
+        or _nested_endpoint(section.get("s3", "")),
         "root_certificate": environment.get("AWS_CA_BUNDLE") or section.get("ca_bundle"),
     }
     if not found["access_key_id"] or not found["secret_access_key"]:
         raise Misconfigured(
             "the object store's key is not known",
-            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them to ~/.aws/credentials",
+            f"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them to ~/.aws/credentials under [{profile}]",
         )
     settings = {name: value.strip() for name, value in found.items() if value}
     for name, (pattern, hint) in FORMS.items():
         if name in settings and not re.fullmatch(pattern, settings[name], re.ASCII):
             raise Misconfigured(f"the object store's {name.replace('_', ' ')} is malformed", hint)
     return settings
+
+
+def _nested_endpoint(lines: str) -> str:
+    """From the indented lines below `s3 =`; "" if they have none."""
+    found = re.search(r"^endpoint_url[ \t]*=(.*)", lines, re.MULTILINE)
+    return found[1] if found else ""
