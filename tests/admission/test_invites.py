@@ -551,6 +551,21 @@ async def test_a_deputy_takes_over_again_after_an_older_backup_was_restored(worl
     assert "take-over" in refused.value.hint
 
 
+async def test_a_revoked_invite_gives_no_rights_without_a_confirmation(world: World) -> None:
+    """alice admits eve before bob's revocation has reached her."""
+    bob = world.federation.add("bob")
+    store = datastores.create_datastore(bob.writer, b"/films", 0, 0, {}).feed_id
+    keys = await world.invite("bob", grants=[admission_pb2.InviteGrant(path=b"/films", rights=[feed_pb2.READ])])
+    reply = await world.inviter("bob").revoke(Caller(None), admission_pb2.RevokeInviteRequest(id=keys.id))
+    await world.join(keys, "eve")
+    world.federation.sync()
+    maintenance.maintain(bob.writer, world.federation.clock.wall())
+    assert bob.reader.grants(store) == []
+    assert "works until alice@" in reply.notes[0]
+    await world.inviter("bob").confirm(Caller(None), admission_pb2.ConfirmMemberRequest(member_domain="eve"))
+    assert bob.reader.grants(store)
+
+
 async def begun(world: World, home: Home) -> tuple[InviteKeys, admission_pb2.PendingJoin]:
     """bob's request is kept, and not sent yet."""
     keys = await world.invite()

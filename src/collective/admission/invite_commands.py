@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from collective.admission.admitting_home import AdmittingHome
+from collective.admission.admitting_home import AdmittingHome, holds_root
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
@@ -108,7 +108,13 @@ class InviteCommands:
         if len(matching) > 1:
             raise Refused("the ids of several invites begin like this", "type more of the id")
         await self.catalog.change(withdraw, matching[0] if matching else request.id)
-        return admission_pb2.RevokeInviteReply()
+        reply = admission_pb2.RevokeInviteReply()
+        if not holds_root(self.catalog):
+            reply.notes.append(
+                f"the code works until {member_identity(self.catalog.reader.root_state().signer)}'s home, which admits"
+                " members, has received this; if that home is off, leave your coordinator running"
+            )
+        return reply
 
     def _terms(self, request: admission_pb2.CreateInviteRequest) -> admission_pb2.InviteTerms:
         lifetime = request.lifetime_seconds or DEFAULT_LIFETIME_SECONDS

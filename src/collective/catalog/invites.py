@@ -33,6 +33,11 @@ class Invitation:
     withdrawn: bool
     guests: tuple[str, ...]
 
+    @property
+    def needs_confirmation(self) -> bool:
+        """Also once it is withdrawn: the root holder admits with it until that entry has arrived there."""
+        return self.terms.confirm or self.withdrawn
+
     def state(self, now_milliseconds: float) -> str:
         """open, withdrawn, used up or expired."""
         if self.withdrawn:
@@ -102,13 +107,13 @@ def give_promised(writer: FeedWriter) -> bool:
     """Write the grants that own invites promised to members that joined with them; whether there were any. Grants that
     wait for a confirmation are left out."""
     waiting = _without_grants(writer.reader, writer.own_domain)
-    return bool(_give(writer, [(found, domain) for found, domain in waiting if not found.terms.confirm]))
+    return bool(_give(writer, [(found, domain) for found, domain in waiting if not found.needs_confirmation]))
 
 
 def unconfirmed_members(reader: Reader) -> list[tuple[Invitation, str]]:
     """The members that this home invited and has yet to confirm, each with its invite."""
     members, waiting = reader.active_members(), _without_grants(reader, reader.own_domain)
-    return [(found, domain) for found, domain in waiting if found.terms.confirm and domain in members]
+    return [(found, domain) for found, domain in waiting if found.needs_confirmation and domain in members]
 
 
 def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
@@ -125,7 +130,7 @@ def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
 
 def awaiting_confirmation(reader: Reader) -> set[str]:
     """Domains of members that joined with an invite whose maker still has to say that it is them, at whatever home."""
-    return {domain for found, domain in _without_grants(reader) if found.terms.confirm}
+    return {domain for found, domain in _without_grants(reader) if found.needs_confirmation}
 
 
 def _without_grants(reader: Reader, inviter: str | None = None) -> list[tuple[Invitation, str]]:

@@ -134,7 +134,7 @@ def confirm(member: str) -> None:
 def revoke(which: str) -> None:
     """Withdraw an invite, by its code or by the id that `invite list` shows. Homes that joined with it stay members."""
     request = admission_pb2.RevokeInviteRequest(id=_id_of(which))
-    call(current_folder(), request, admission_pb2.RevokeInviteReply)
+    note(*call(current_folder(), request, admission_pb2.RevokeInviteReply).notes)
     print_result({"withdrawn": which}, ["The invite is revoked."])
 
 
