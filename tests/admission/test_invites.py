@@ -566,6 +566,15 @@ async def test_a_revoked_invite_gives_no_rights_without_a_confirmation(world: Wo
     assert bob.reader.grants(store)
 
 
+async def test_a_guest_waits_while_the_root_holder_recovers_its_database(world: World) -> None:
+    """A refusal would end the request, and ask the guest to repair a database."""
+    world.federation.add("bob")
+    keys = await world.invite()
+    world.alice.writer.is_unverified = lambda feed_id: True
+    for asked in ("alice", "bob"):
+        assert (await world.join(keys, "eve", world.service(asked))).waiting_for == f"alice@{FEDERATION}"
+
+
 async def begun(world: World, home: Home) -> tuple[InviteKeys, admission_pb2.PendingJoin]:
     """bob's request is kept, and not sent yet."""
     keys = await world.invite()

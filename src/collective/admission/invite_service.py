@@ -105,22 +105,27 @@ class InviteService:
         _check_signed(self.catalog, join)
         arrived = await self.catalog.change(note_arrival, join.request, reply.wall_milliseconds)
         request = admission_pb2.AdmitRequest(join=join, arrived_milliseconds=arrived)
-        if holds_root(self.catalog):
-            reply.bundle = await self.admit(request)
-            return
         signer = self.catalog.reader.root_state().signer
         try:
-            reply.bundle = (await self.forward(signer, request)).bundle
-        except (Unreachable, NotFound):  # away, or the invite has not arrived there yet
+            if holds_root(self.catalog):
+                reply.bundle = await self.admit(request)
+            else:
+                reply.bundle = (await self.forward(signer, request)).bundle
+        except (Unreachable, NotFound):  # away, in recovery mode, or the invite has not arrived there yet
             reply.waiting_for = member_identity(signer)
 
     async def admit(self, request: admission_pb2.AdmitRequest) -> bytes:
-        """At the root holder: the bundle of a guest whose invite counts. Raises: Refused, Conflict, NotFound."""
+        """At the root holder: the bundle of a guest whose invite counts.
+
+        Raises: Refused, Conflict, NotFound; Unreachable in recovery mode, so that the guest waits.
+        """
         asked = parse_form(admission_pb2.JoinRequest(), request.join.request, "join request")
         domain = validate_domain(asked.member_domain)
         csr = read_csr(asked)
 
         def judge() -> list[feed_pb2.Redemption]:
+            if self.catalog.writer.is_unverified(self.catalog.writer.root_feed_id):
+                raise Unreachable("the home that admits members is recovering its database")
             found = _check_signed(self.catalog, request.join)
             check_usable(self.catalog.reader, found, domain, request.arrived_milliseconds)
             redemption = feed_pb2.Redemption(

@@ -61,8 +61,14 @@ def join_by_invite(
         if asks and not confirmed("Join?", default=True):
             raise Refused("nothing was done")
         pending = begin_joining(home, code, name, reach)
-    joined = run(finish_joining(home, pending, clock, print_waiting))
+    try:
+        joined = run(finish_joining(home, pending, clock, print_waiting))
+    except Unreachable as error:
+        hint = "the request is kept: type this again when that home is back, or add --via HOST of another member's"
+        raise Unreachable(error.message, hint) from error
     readable = list(run(meet_the_others(home, clock)).values()) if pending.promised else []
+    if pending.promised and not readable:
+        note("the invite's rights have not arrived yet: they come when the inviter's coordinator and this one run")
     return joined, pending.confirmed_by, readable
 
 
