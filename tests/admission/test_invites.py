@@ -575,6 +575,27 @@ async def test_a_guest_waits_while_the_root_holder_recovers_its_database(world: 
         assert (await world.join(keys, "eve", world.service(asked))).waiting_for == f"alice@{FEDERATION}"
 
 
+async def test_a_deputy_that_was_off_gets_the_key_from_another_member(world: World) -> None:
+    """alice names bob while he is off, and is gone when he starts. Her removal then names what it does not end."""
+    bob, carol = world.federation.add("bob"), world.federation.add("carol")
+    world.federation.sync()
+
+    async def collect() -> list[str]:
+        world.federation.exchange("carol", "bob")
+        return [ALICE]
+
+    at_alice = DeputyService(world.alice, world.home("alice"), AsyncMock(return_value=False), collect, lambda: None)
+    added = await at_alice.add(Caller(None), control_pb2.AddDeputyRequest(member="bob"))
+    world.federation.exchange("alice", "carol")
+    await replace(at_alice, catalog=bob, home=world.home("bob")).take_over(Caller(None), control_pb2.TakeOverRequest())
+    assert holds_root(bob)
+    assert added.not_reached
+    removal = RemovalService(bob, world.home("bob"), Mock(), AsyncMock(return_value={ALICE, carol.own_domain}))
+    means = (await removal.remove_member(Caller(None), control_pb2.RemoveMemberRequest(member="alice"))).means
+    assert [line.partition("@")[0] for line in means if "may be off" in line] == ["carol"]
+    assert any("root key" in line for line in means)
+
+
 async def begun(world: World, home: Home) -> tuple[InviteKeys, admission_pb2.PendingJoin]:
     """bob's request is kept, and not sent yet."""
     keys = await world.invite()

@@ -44,9 +44,12 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
     bob.ok("get", "/media/letter", tmp_path / "got")
     runner = asyncio.Runner()
     connection = runner.run(_connected_to_node(bob, alice))
+    alice.ok("federation", "deputy", "add", "bob")
+    wait_for(lambda: bob.status()["deputies"], "bob to have the root key")
     asked = alice.run("federation", "remove", "bob")
     assert asked.code == 1
-    assert "end everywhere within seconds" in asked.out
+    assert "end within seconds" in asked.out
+    assert "keeps its copy of the root key" in asked.out
     assert "--now" in asked.err
     assert bob.run("federation", "remove", "alice", "--now").code == 1
     assert alice.ok("federation", "remove", "bob", "--now", "--json").json["removed"]
@@ -54,6 +57,7 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
     runner.close()
     wait_for(lambda: bob.run("ping", "alice").code != 0, "bob to be refused", SECONDS)
     assert "was removed from the federation" in bob.run("ping", "alice").err
+    assert "was removed from the federation" in bob.run("federation", "take-over").err
     noted = {(row["event"], row.get("path")) for row in alice.ok("audit", "--member", "bob", "--json").json["entries"]}
     assert noted >= {("GrantRights", "/media"), ("file.opened", "/media/letter"), ("RemoveMember", None)}
     alice.ok("audit", "--verify")

@@ -80,4 +80,6 @@ def check_holds_root(catalog: Catalog) -> None:
         hint = f"{member_identity(state.signer)}'s home does it"
         if state.signer == catalog.own_domain and state.signer in state.deputies:
             hint = "get it back: collective federation take-over"
+        elif state.signer in catalog.reader.removed_members():
+            hint = "the home that held it was removed; at the founder's or a deputy's: collective federation take-over"
         raise Refused("this home does not hold the federation's root key", hint)

@@ -35,15 +35,15 @@ class DeputyService:
         if domain not in self.catalog.reader.root_state().deputies:
             await self.catalog.change(lambda writer: writer.publish_root(deputy_for(writer, domain)))
             self.home.observer.info("deputy.added", member=domain)
-        return control_pb2.AddDeputyReply(member=domain)
+        return control_pb2.AddDeputyReply(member=domain, not_reached=not await self.answers(domain))
 
     async def take_over(self, caller: Caller, request: control_pb2.TakeOverRequest) -> control_pb2.TakeOverReply:
         """Admit and remove members at this home from now on. Raises: Refused while the home that does it answers, or
-        when this one is no deputy."""
+        when this one is no deputy or was removed."""
         if holds_root(self.catalog):
             raise Refused("this home admits members already")
+        silent = await self.collect()  # first: this home may have been named, or another may have taken over
         key = root_key_of(self.catalog.writer)
-        silent = await self.collect()  # first: another deputy may have taken over
         before = self.catalog.reader.root_state().signer
         if before != self.catalog.own_domain and await self.answers(before):  # a restored folder may lack the key
             raise Refused(

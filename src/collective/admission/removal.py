@@ -129,7 +129,15 @@ class RemovalService:
                 if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
                     yield f"{path}: {unsure} of {files} may be lost: no home that stays can confirm a copy now"
         yield "copies of its files take space at each home until `collective federation purge` is typed there"
-        yield "its rights, machines and open invites end everywhere within seconds"
+        yield "its rights, machines and open invites end within seconds at every connected home"
+        for other in sorted((others & unconfirmed) - {self.catalog.own_domain}):
+            yield (
+                f"{member_identity(other)}'s home may be off: it serves that member until it learns of the removal, and"
+                " may have newer files of that member, so wait for it before `collective datastore adopt`"
+            )
+        founder = self.catalog.reader.members()[0].domain
+        if domain in {founder, *self.catalog.reader.root_state().deputies}:
+            yield "it keeps its copy of the root key, which admits members: if you distrust it, found a new federation"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
 
     def _left_behind(self, store: DataStore, others: Set[str]) -> Iterator[str]:

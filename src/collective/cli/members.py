@@ -125,8 +125,10 @@ def add(member: str) -> None:
     reply = call(
         current_folder(), control_pb2.AddDeputyRequest(member=member), control_pb2.AddDeputyReply, need_running=True
     )
-    print_result({"deputy": reply.member})
-    say(f"{member_identity(reply.member)} is a deputy now: that home has the root key. This cannot be taken back.")
+    print_result({"deputy": reply.member, "reached": not reply.not_reached})
+    say(f"{member_identity(reply.member)} is a deputy now: that home gets the root key. This cannot be taken back.")
+    if reply.not_reached:
+        say("It does not answer now: keep this home until `collective status` there lists it as a deputy.")
     say("When this home is gone for good, there: collective federation take-over")
 
 

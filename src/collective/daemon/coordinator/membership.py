@@ -17,6 +17,7 @@ from collective.admission import (
     RecoveryService,
     RemovalService,
 )
+from collective.catalog.commit.outbox import removal_reason
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.daemon.audit_log import AuditedObserver, AuditLog
 from collective.daemon.coordinator.context import HomeContext
@@ -124,9 +125,12 @@ class Membership:
         return True
 
     async def _can_be_asked(self, domain: str) -> bool:
+        """Raises: Refused when that home has removed this one."""
         try:
             return await self._answers(domain)
-        except CollectiveError:
+        except CollectiveError as error:
+            if removal_reason(self._context.catalog.own_domain) in error.message:
+                raise
             return False
 
     async def _collect_root_feed(self) -> list[str]:
