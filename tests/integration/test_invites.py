@@ -61,6 +61,7 @@ def test_access_after_a_confirmation(federation: Federation) -> None:
     assert bob.run("ls", "/media").code == 1
     assert "collective federation invite confirm bob.media.collective" in alice.ok("status").out
     alice.ok("federation", "invite", "confirm", "bob")
+    assert "ConfirmMember" in alice.ok("audit", "--member", "bob").out
     wait_for(lambda: bob.run("ls", "/media").code == 0, "bob to see what alice confirmed")
 
 

@@ -60,6 +60,7 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
     assert "was removed from the federation" in bob.run("federation", "take-over").err
     noted = {(row["event"], row.get("path")) for row in alice.ok("audit", "--member", "bob", "--json").json["entries"]}
     assert noted >= {("GrantRights", "/media"), ("file.opened", "/media/letter"), ("RemoveMember", None)}
+    assert ("member.admitted", None) in noted
     alice.ok("audit", "--verify")
     (tmp_path / "news").write_text("after bob")
     alice.ok("put", tmp_path / "news", "/media/news")

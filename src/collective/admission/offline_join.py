@@ -126,6 +126,7 @@ class OfflineJoinService:
             domain = self.home.domain_of(request.member)
             key, csr = MemberAuthority.create_request(domain)
         bundle = self.bundle_for(domain, await self.admit_member(domain, csr))
+        self.home.observer.info("member.admitted", member=domain)
         self.learn(domain, asked.endpoints)
         return _with_key(bundle, key) if key else control_pb2.BundleReply(bundle=bundle.SerializeToString())
 

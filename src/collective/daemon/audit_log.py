@@ -45,6 +45,7 @@ SHOWN_FIELDS = (
     "subject",
     "rights",
     "member",
+    "member_domain",
     "successor",
     "name",
     "for_domain",
