@@ -50,7 +50,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     """
     with writer.database.change():
         new = _begun(writer, old) or _begin(writer, old, path, now)
-    for _ in chain([None], _TreeCopier(writer, old, new).all()):
+    for _ in chain([None], TreeCopier(writer, old, new).all()):
         yield
         if writer.reader.store(new.feed_id).is_deleted:
             raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
@@ -145,12 +145,18 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     check_nothing_opens(writer, whole, path, old.feed_id)  # before anything is copied
     definition = definition_of(writer, old.feed_id)
     definition.path, definition.adopts, definition.adopted_whole = path, old.feed_id, False
+    definition.first_late_seq = writer.reader.head(old.feed_id).seq + 1
     removed = writer.reader.removed_members()
     first = writer.reader.next_number(old.store_number)  # the numbers of before stay those of the same files
     new = begin_feed(writer, definition, set(old.hosts) - removed - {writer.own_domain}, first)
-    for (before,) in writer.database.rows("SELECT key FROM keys WHERE feed_id = ?", old.feed_id):
-        store_keys.keep_key(writer, new.feed_id, before)
+    keep_old_keys(writer, old, new)
     return writer.reader.store(new.feed_id)
+
+
+def keep_old_keys(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
+    """They decrypt the adopted pages, so the new DataStore's readers get them."""
+    for key in writer.database.column("SELECT key FROM keys WHERE feed_id = ?", old.feed_id):
+        store_keys.keep_key(writer, new.feed_id, key)
 
 
 def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
@@ -191,7 +197,7 @@ def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[
 
 
 @dataclass
-class _TreeCopier:
+class TreeCopier:
     """Brings the tree of one DataStore into another, by folders; numbers stay, and what is there is passed over."""
 
     writer: FeedWriter
@@ -233,26 +239,31 @@ class _TreeCopier:
             if other == number:
                 return  # an adoption before came as far
             name = self._beside(name, number, other)
-        row = database.row(
-            "SELECT mode, uid, gid, rdev, mtime_ns, ctime_ns, symlink_target, content, creator, content_actor"
-            " FROM inodes WHERE store = ? AND number = ?",
-            self.old.store_number,
-            number,
-        )
-        if row is None:
+        query = "SELECT mode, ctime_ns, creator FROM inodes WHERE store = ? AND number = ?"
+        if (row := database.row(query, self.old.store_number, number)) is None:
             return
-        mode, uid, gid, rdev, mtime_ns, ctime_ns, target, stored, creator, actor = row
-        is_there = number in self.linked or self._has(number)
-        if is_there:
+        mode, ctime_ns, creator = row
+        if number in self.linked or self._has(number):
             if is_linked and not stat.S_ISDIR(mode):  # else it was renamed here
                 self._add(creator, "", ctime_ns, link=feed_pb2.Link(inode=number, parent=folder, name=name))
             return
         if not is_linked and database.has("SELECT 1 FROM gone WHERE store = ? AND inode = ?", tree, number):
             return  # removed here since; folders count as linked
+        self._create(folder, name, number, number)
+        if is_linked and not stat.S_ISDIR(mode):
+            self.linked.add(number)
+
+    def _create(self, folder: int, name: bytes, number: int, new_number: int) -> None:
+        ((mode, uid, gid, rdev, mtime_ns, ctime_ns, target, stored, creator, actor),) = self.writer.database.rows(
+            "SELECT mode, uid, gid, rdev, mtime_ns, ctime_ns, symlink_target, content, creator, content_actor"
+            " FROM inodes WHERE store = ? AND number = ?",
+            self.old.store_number,
+            number,
+        )
         create = feed_pb2.Create(
             parent=folder,
             name=name,
-            inode=number,
+            inode=new_number,
             mode=mode,
             uid=uid,
             gid=gid,
@@ -264,15 +275,13 @@ class _TreeCopier:
             create.content.CopyFrom(feed_pb2.Content.FromString(stored))
             self._lay_out(create.content.version_id)
         self._add(creator, actor, ctime_ns, create=create)
-        if is_linked and not stat.S_ISDIR(mode):
-            self.linked.add(number)
-        self._bring_xattrs(number, creator, ctime_ns)
+        self._bring_xattrs(number, new_number, creator, ctime_ns)
 
-    def _bring_xattrs(self, number: int, creator: str, ctime_ns: int) -> None:
+    def _bring_xattrs(self, number: int, new_number: int, creator: str, ctime_ns: int) -> None:
         for key, value in self.writer.database.rows(
             "SELECT name, value FROM xattrs WHERE store = ? AND inode = ?", self.old.store_number, number
         ):
-            xattr = feed_pb2.SetXattr(inode=number, name=key, value=value)
+            xattr = feed_pb2.SetXattr(inode=new_number, name=key, value=value)
             self._add(creator, "", ctime_ns, set_xattr=xattr)
 
     def _beside(self, name: bytes, number: int, other: int) -> bytes:
@@ -303,7 +312,7 @@ class _TreeCopier:
             return
         mode, uid, gid, mtime_ns, ctime_ns, creator = before
         if folder == ROOT_NUMBER:
-            self._bring_xattrs(folder, creator, ctime_ns)
+            self._bring_xattrs(folder, folder, creator, ctime_ns)
         if before[:4] == present[:4]:
             return
         change = feed_pb2.SetAttributes(

@@ -59,6 +59,7 @@ class DataStore:
     limits: control_pb2.DataStoreLimits  # as `limits_of` gives them; shared, and not to be changed
     adopts: bytes = b""  # the id of a removed member's DataStore whose files are in this one …
     adopted_whole: bool = False  # … all of them
+    first_late_seq: int = 0  # … except those from this entry of its feed on (catalog/late_files); 0: unknown
     is_hidden: bool = False  # adopted, or purged here; or another member is still adopting files into it
     is_orphaned: bool = False  # its owner was removed
 

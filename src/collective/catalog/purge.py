@@ -10,6 +10,7 @@ from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import HELD_ELSEWHERE, SNAPSHOT_VERSIONS, STATED_HERE, lose, snapshot_versions
 from collective.catalog.key_backups import recovery_notices
+from collective.catalog.late_files import lacks_late_entries
 from collective.catalog.models import DataStore
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import purged_key
@@ -42,7 +43,8 @@ def awaited_adopter(writer: FeedWriter, store: DataStore, in_step: Container[str
     and has not begun."""
     adoptions = adoptions_of(writer, store)
     for one in adoptions:
-        if one.is_being_adopted or not (one.owner == writer.own_domain or one.owner in in_step):
+        is_unfinished = one.is_being_adopted or lacks_late_entries(writer.reader, one)
+        if is_unfinished or not (one.owner == writer.own_domain or one.owner in in_step):
             return one.owner
     if not adoptions and store.feed_id in {one.feed_id for one in adoptable_from(writer, store.owner)}:
         for each in recovery_notices(writer.reader):

@@ -37,6 +37,7 @@ from collective.health.key_safety import key_findings, key_notes, keys_document,
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.rollback_status import (
+    late_file_findings,
     lost_changes_findings,
     missing_snapshot_findings,
     returned_rights_findings,
@@ -123,6 +124,7 @@ class StatusService:
         found = [  # the gravest first
             *unverified_findings(writer),
             *missing_snapshot_findings(reader),
+            *late_file_findings(writer),
             *lost_changes_findings(reader, now),
             *returned_rights_findings(reader, now),
             *self._node_findings(nodes),

@@ -819,6 +819,7 @@ class DataStoreDefinition(_message.Message):
     MEMBER_QUOTAS_FIELD_NUMBER: _builtins.int
     ADOPTS_FIELD_NUMBER: _builtins.int
     ADOPTED_WHOLE_FIELD_NUMBER: _builtins.int
+    FIRST_LATE_SEQ_FIELD_NUMBER: _builtins.int
     feed_id: _builtins.bytes
     """32 bytes; random where there is no id_salt"""
     path: _builtins.bytes
@@ -846,6 +847,8 @@ class DataStoreDefinition(_message.Message):
     """the feed of a removed member's DataStore whose files are in this one …"""
     adopted_whole: _builtins.bool
     """… all of them: this one shows in its place"""
+    first_late_seq: _builtins.int
+    """the first entry of that feed whose files are not; 0: unknown"""
     @_builtins.property
     def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """member domains that follow the store feed sealed"""
@@ -877,10 +880,11 @@ class DataStoreDefinition(_message.Message):
         member_quotas: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         adopts: _builtins.bytes = ...,
         adopted_whole: _builtins.bool = ...,
+        first_late_seq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_keep_seconds", b"_keep_seconds", "keep_seconds", b"keep_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep_seconds", b"_keep_seconds", "adopted_whole", b"adopted_whole", "adopts", b"adopts", "append_only", b"append_only", "deleted", b"deleted", "feed_id", b"feed_id", "hosts", b"hosts", "id_salt", b"id_salt", "inode_prefix", b"inode_prefix", "keep_seconds", b"keep_seconds", "keep_versions", b"keep_versions", "key_name", b"key_name", "member_quotas", b"member_quotas", "metadata", b"metadata", "path", b"path", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "strategy", b"strategy", "trash_seconds", b"trash_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep_seconds", b"_keep_seconds", "adopted_whole", b"adopted_whole", "adopts", b"adopts", "append_only", b"append_only", "deleted", b"deleted", "feed_id", b"feed_id", "first_late_seq", b"first_late_seq", "hosts", b"hosts", "id_salt", b"id_salt", "inode_prefix", b"inode_prefix", "keep_seconds", b"keep_seconds", "keep_versions", b"keep_versions", "key_name", b"key_name", "member_quotas", b"member_quotas", "metadata", b"metadata", "path", b"path", "quota_bytes", b"quota_bytes", "replicas", b"replicas", "strategy", b"strategy", "trash_seconds", b"trash_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__keep_seconds: _TypeAlias = _typing.Literal["keep_seconds"]  # noqa: Y015
     _WhichOneofArgType__keep_seconds: _TypeAlias = _typing.Literal["_keep_seconds", b"_keep_seconds"]  # noqa: Y015

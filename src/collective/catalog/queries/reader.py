@@ -197,6 +197,7 @@ class Reader:
                     limits=limits_of(definition),
                     adopts=definition.adopts,
                     adopted_whole=definition.adopted_whole,
+                    first_late_seq=definition.first_late_seq,
                     is_orphaned=owner in removed,
                 )
             )

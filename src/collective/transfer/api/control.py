@@ -18,6 +18,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
 from collective.catalog.key_backups import predecessors
+from collective.catalog.late_files import adopt_late_files, late_folder_name, own_outdated_adoption
 from collective.catalog.permissions import has_expired, rights_text
 from collective.catalog.purge import queued_changes
 from collective.catalog.queries.reader import Reader
@@ -131,10 +132,25 @@ class ControlService:
         left = [old for one in removed for old in adoptable_from(self.catalog.writer, one) if old.path == request.path]
         # it shows under another name while a DataStore of another member has its path, or lies around it
         old = left[0] if len(left) == 1 else self.datastore_named(request.path, request.owner)
+        async with self._adopting:
+            if outdated := own_outdated_adoption(self.catalog.writer, old):
+                return await self._adopt_late_files(old, outdated)
         before = self.standing_grants()
         new = await self._adopt(old, request.new_path or old.path)
         info = await asyncio.to_thread(self.info, new)
         return control_pb2.DataStoreReply(datastore=info, created=True, notes=self.grant_notes(before, new))
+
+    async def _adopt_late_files(self, old: DataStore, new: DataStore) -> control_pb2.DataStoreReply:
+        try:
+            await in_slices(self.catalog.write, adopt_late_files(self.catalog.writer, old, new))
+        finally:
+            self.catalog.notifier.notify()
+        folder = new.path + b"/" + late_folder_name(old, new)
+        result = "the late changes wrote no file"
+        if self.catalog.reader.tree.find(folder, new.owner):
+            result = f"the files of the late changes are in {shown(folder)}: move them to their places"
+        notes = [result, "late removals, renames, hard links and changes of attributes are not adopted"]
+        return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, new), notes=notes)
 
     async def adopt_inherited(self) -> None:
         """Adopt the DataStores of the members that this one succeeds, once they are removed."""
