@@ -23,7 +23,7 @@ def test_a_quota_full_of_earlier_versions_is_reported_with_what_helps(
     datastores.configure_datastore(alice.writer, control_pb2.CreateDataStoreRequest(path=b"/old films", limits=limits))
     endings = [(60.0, 500)]
     monkeypatch.setattr("collective.health.space.endings_of", lambda writer, store: endings)
-    space = ReturningSpace(alice, Mock(held_back_bytes=0))
+    space = ReturningSpace(alice, Mock(held_back_bytes=0, lost_lists=[]))
     assert list(space.findings()) == []
     endings.append((90.0, 600))
     federation.clock.advance(60)

@@ -34,6 +34,7 @@ from collective.chunks import compute_layout_hash, encrypt_key_page, page_name
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import ChunkReference, encode_page, encrypted_size
 from collective.health.history import HealthHistory
+from collective.health.space import files_without_lists
 from collective.health.store_safety import assess, copies_under_way
 from collective.transfer.api.pins import PinService
 from collective.transfer.api.trash import TrashService
@@ -87,6 +88,8 @@ class Administration:
                 self.start(home)
         for days in (1, 1, 1, 31, 1, 1, 8, 8):
             await homes.run(days * DAY_SECONDS)
+            for home in homes.running():
+                await self.give_up_lost_files(home)
         before = homes.calls, [home.catalog.reader.heads() for home in homes.running()]
         await homes.run(DAY_SECONDS)
         print([home.sender.reasons for home in homes.running()])
@@ -98,6 +101,14 @@ class Administration:
         for home in homes.running():
             await self.check_disk(home)
         assert is_idle or self.lost or not all(home.pledge_bytes for home in homes.running()), "not idle"
+
+    async def give_up_lost_files(self, home: Home) -> None:
+        """As `status` advises."""
+        for store, path in files_without_lists(home.catalog.reader, home.deletion.lost_lists):
+            with suppress(NotFound):
+                self.commit(home, store, control_pb2.RemovePath(path=path))
+            request = control_pb2.EmptyTrashRequest(path=b"/", with_versions=True)
+            await TrashService(home.catalog, home.deletion).empty(CALLER, request)
 
     # ------------------------------------------------------------ files
 
@@ -256,8 +267,6 @@ class Administration:
                     self.lost |= chunks
 
     async def act_adopt(self, home: Home, store: DataStore) -> None:
-        if self.lost:
-            raise NotFound("a file without pages would stop deletion, as docs/protocol/deletion.md says")
         list(adopt_datastore(home.catalog.writer, store, store.path, self.homes.clock.wall()))
 
     # ------------------------------------------------------------ what must hold

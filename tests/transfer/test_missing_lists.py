@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 from simulation.disks import Disk
-from support.catalogs import TestFederation, a_layout, put_versions
+from support.catalogs import TestFederation, a_layout, commit_path, operation_id, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings, maintenance
+from collective.catalog.adopted_datastores import adopt_datastore
 from collective.catalog.holdings import versions_with_chunks
 from collective.catalog.hosted import hosted_here
 from collective.catalog.recovery import return_entries
@@ -21,9 +22,10 @@ from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
 from collective.health.finding import Finding
 from collective.health.space import ReturningSpace
+from collective.transfer.api.trash import TrashService
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 SIZE_BYTES = 5000
 
@@ -164,6 +166,49 @@ async def test_a_list_missing_in_an_own_datastore_stops_the_round(world: World) 
     world.append(world.bob, layouts=[a_layout(members=[world.bob.own_domain])])
     with pytest.raises(NotFound, match="list of chunks was lost"):
         await world.deletion.sweep()
+
+
+@pytest.mark.parametrize("is_adopted", [True, False])
+async def test_status_names_an_own_file_whose_list_is_lost_until_it_is_given_up(world: World, is_adopted: bool) -> None:
+    """An adopted one holds back only what it may list, and the adopter's own chunks take nothing of his pledge."""
+    bob, alone, others = world.bob, world.chunk(), {world.released(world.bob), world.released(world.alice)}
+    if is_adopted:
+        datastores.grant(world.carol.writer, b"/carol", [feed_pb2.READ], "bob@media.collective")
+        hers, tree = world.released(world.carol), world.carol.reader.tree
+        ((name, _),) = tree.list(tree.resolve(b"/carol").ino)
+        commit_path(
+            world.carol, operation_id(world.carol.own_domain), control_pb2.RemovePath(path=b"/carol/" + name), ""
+        )
+        lost = world.file(world.carol, alone, hers, his := world.chunk())
+        world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=world.carol.own_domain))
+        world.federation.catalogs.pop("carol").close()
+        world.federation.sync()
+        list(adopt_datastore(bob.writer, bob.reader.store(world.stores["carol"]), b"/carol", 0.0))
+        world.stores["bob"] = bob.reader.tree.datastore_at(b"/carol")[0].feed_id
+        world.released(bob, his)
+        await world.days_pass(9)
+        assert set(world.disk.chunks) == {alone, hers, his}
+        assert hosted_here(bob.writer) == 2 * SIZE_BYTES
+    else:
+        lost = world.file(bob, alone)
+        bob.database.execute("DELETE FROM pages WHERE name = ?", lost.pages[0])
+        with pytest.raises(NotFound):
+            await world.deletion.sweep()
+        assert not world.findings(), "the search for its list has not ended"
+        holdings.lose(bob.writer, [(world.store_of(bob), lost.version_id)])
+        with pytest.raises(NotFound):
+            await world.deletion.sweep()
+        assert set(world.disk.chunks) == {alone, *others}
+    path = bob.reader.tree.committed().path_of_version(world.store_of(bob), lost.version_id)
+    (finding,) = world.findings()
+    assert path.decode() in finding.message
+    commit_path(bob, operation_id(bob.own_domain), control_pb2.RemovePath(path=path), "")
+    assert world.findings() == [finding]
+    caller: Any = None
+    await TrashService(bob, world.deletion).empty(caller, control_pb2.EmptyTrashRequest(path=path, with_versions=True))
+    assert not world.findings()
+    await world.days_pass(8)
+    assert not world.disk.chunks
 
 
 def open_epoch(world: World) -> None:

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
-from collective.catalog import Catalog
+from collective.catalog import Catalog, DataStore
 from collective.catalog.adopted_datastores import adoptions_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here
+from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import copy_totals
+from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.running_time import endings_of
+from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
 from collective.transfer.deletion.rounds import Deletion
 
+NAMED_AT_MOST = 5
 NEARLY_ALL = 0.9  # of a quota
 LOOK_SECONDS = 3.0  # how old an answer may be …
 WORK_SHARE = 50  # … and so many times as old as it took: all earlier contents are added up for it
@@ -71,7 +76,17 @@ class ReturningSpace:
     def findings(self) -> Iterator[Finding]:
         """Own DataStores whose earlier contents take nearly as much as a quota allows beside the files; and chunks
         that are held back."""
-        if held_back_bytes := self.deletion.held_back_bytes:
+        files = files_without_lists(self.catalog.reader, self.deletion.lost_lists)
+        if lost := [path_text(path) for _, path in islice(files, NAMED_AT_MOST + 1)]:
+            named = ", ".join(lost[:NAMED_AT_MOST]) + (", …" if lost[NAMED_AT_MOST:] else "")
+            yield Finding(
+                "warning",
+                f"space of removed files does not come back while a version of these lacks its list of chunks: {named}",
+                "start all homes; if this stays, put again or remove those that cannot be read, and then for each of"
+                f" them: collective trash empty {shlex.quote(lost[0])} --versions",
+                "chunk-lists-lost",
+            )
+        if (held_back_bytes := self.deletion.held_back_bytes) and self.deletion.held_back_for:
             owners = ", ".join(self.deletion.held_back_for)
             yield Finding(
                 "warning",
@@ -94,6 +109,18 @@ class ReturningSpace:
                     "quota-spent",
                     path,
                 )
+
+
+def files_without_lists(reader: Reader, versions: Iterable[Version]) -> Iterator[tuple[DataStore, bytes]]:
+    """The paths of the files, also removed ones, that keep these versions from being released."""
+    query = (
+        "SELECT number FROM inodes INDEXED BY inodes_by_version WHERE version_id = ?1 AND store = ?2"
+        " UNION SELECT inode FROM history INDEXED BY history_by_version WHERE version_id = ?1 AND store = ?2"
+    )
+    for store_id, version_id in versions:
+        if store := reader.find_store(store_id):
+            for number in reader.database.column(query, version_id, store.store_number):
+                yield store, b"/".join([store.path, *reader.tree.committed().last_names(store, number, {})])
 
 
 def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import builtins
 import json
 import stat
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, located
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import CHUNK_SIZE_BACKUP_BYTES
 from collective.wire import feed_pb2
@@ -236,6 +236,17 @@ class CommittedTree:
             number, name = place
             names.append(name)
         return b"/".join([store.path, *reversed(names)])
+
+    def last_names(self, store: DataStore, number: int, given: Mapping[int, tuple[int, bytes]]) -> Sequence[bytes]:
+        """The names from a DataStore's top to where an inode stands or last stood, with the `given` places before
+        those of the tree. It does not check that the DataStore is readable."""
+        query = f"{_PLACES} UNION ALL SELECT parent, name FROM gone WHERE store = ?1 AND inode = ?2 LIMIT 1"
+        names: dict[int, bytes] = {}
+        while number != ROOT_NUMBER and number not in names:  # moves at two homes can form a cycle
+            place = given.get(number) or self._database.row(query, store.store_number, bounded(number))
+            parent, names[number] = place or (ROOT_NUMBER, b"nameless %d" % number)
+            number = parent
+        return [*reversed(names.values())]
 
     def path_of_version(self, store_id: bytes, version_id: bytes) -> bytes:
         """A path of the file whose content is that version; the DataStore's where its names cannot be read, or when the

@@ -15,7 +15,7 @@ Every page of what this home wrote or says it holds must be here. One that is mi
 search. In another member's it was lost with a database, or that owner made the version up, and nothing here tells
 which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`). So it is for
 an owner who has not taken back its entries that were rolled back here: they may name any of its versions. And so it
-is while the snapshot of a DataStore is missing here.
+is while the snapshot of a DataStore is missing here, and for an adopted version that this home states as lost.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ class Garbage:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
-    `held_back_bytes`: what stays only for the members `lacking_lists`, as the module says.
+    `held_back_bytes`: what stays only for the members `lacking_lists`, or for adopted `lost_lists`, as the module says;
+    `own_held_back_bytes`: the part of it that own versions list. `lost_lists`: versions in own DataStores that lack a
+    page and are stated as lost; filled also when the search raises.
     `last_readable`: chunks of copies that were given up, while none of their holders can be relied on."""
 
     listed: set[bytes] = field(default_factory=set)
@@ -73,6 +75,8 @@ class Garbage:
     hosted_bytes: int = 0
     newest: object = None
     held_back_bytes: int = 0
+    own_held_back_bytes: int = 0
+    lost_lists: list[Version] = field(default_factory=list)
     lacking_lists: set[str] = field(default_factory=set)
     last_readable: set[bytes] = field(default_factory=set)
 
@@ -105,6 +109,8 @@ def find_unneeded(
     yield
     yield from search.queued()
     yield from search.versions(found, in_step)
+    if not all(writer.reader.has_version(writer.reader.store(store).adopts, id_) for store, id_ in found.lost_lists):
+        raise _list_is_lost()
     for number, ((store_id, version_id), layout) in enumerate(released):
         if number % VERSIONS_AT_ONCE == 0:
             yield
@@ -116,7 +122,7 @@ def find_unneeded(
             unused = [name for name in (*layout.pages, *layout.key_pages) if name in pages]
             found.done.append((store_id, version_id, unused))
     found.lacking_lists = owners_lacking_entries(writer) | owners_of_missing_snapshots(writer, adopted)
-    if search.lacking or found.lacking_lists:
+    if search.lacking or found.lacking_lists or found.lost_lists:
         yield from search.hold_back(found)
 
 
@@ -142,6 +148,13 @@ def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ..
         " ORDER BY v.feed_id, v.version_id"
     )
     return writer.database.batches(query, writer.own_domain, after=(b"", b""), size=VERSIONS_AT_ONCE)
+
+
+def _list_is_lost() -> NotFound:
+    return NotFound(
+        "of a file that was written here, or is held here, the list of chunks was lost with a database",
+        "files that cannot be read whole are to be stored again, or removed for good: see `status`",
+    )
 
 
 class _Search:
@@ -173,10 +186,7 @@ class _Search:
                     for id_ in ids_in_page(page):
                         self._chunks.remove(id_)
                 elif must_be_here:
-                    raise NotFound(
-                        "of a file that was written here, or is held here, the list of chunks was lost with a database",
-                        "files that cannot be read whole are to be stored again, or removed for good: see `status`",
-                    )
+                    raise _list_is_lost()
             except (NotFound, Corrupt):
                 if store_id in self._own:
                     raise
@@ -225,13 +235,17 @@ class _Search:
                     needs_chunks = not holders
                     if holders and not any(holds(self._writer, place, one, in_step) for one in holders):
                         found.last_readable.update(self.left_of(layout))
+                must_be_here = bool(is_here or is_written_here)  # also when it is stated as lost: for want of a list
+                if must_be_here and needs_chunks and not is_here and self._lacks_own_page(store_id, layout):
+                    found.lost_lists.append(place)
+                    must_be_here = False
                 found.hosted_bytes += (store_id not in self._own) * self._keep(
-                    store_id,
-                    layout,
-                    must_be_here=bool(is_here or is_written_here),  # also when it is stated as lost: for want of a list
-                    needs_chunks=needs_chunks,
+                    store_id, layout, must_be_here=must_be_here, needs_chunks=needs_chunks
                 )
             yield
+
+    def _lacks_own_page(self, store_id: bytes, layout: feed_pb2.Layout) -> bool:
+        return store_id in self._own and None in map(self._writer.reader.page, layout.pages)
 
     def hold_back(self, found: Garbage) -> Iterator[None]:
         """Take out what a missing list may name: all but the chunks that are known to be of other owners alone.
@@ -241,14 +255,17 @@ class _Search:
         """
         owners: dict[bytes, str] = dict(self._writer.database.rows("SELECT feed_id, owner FROM feeds"))
         found.lacking_lists |= {owners[store_id] for store_id in self.lacking & owners.keys()}
+        adopted = {store_id for store_id, _ in found.lost_lists}
+        suspects = found.lacking_lists | {owners[self._writer.reader.store(one).adopts] for one in adopted}
         members = self._writer.reader.active_members()
         of_others: set[bytes] = set()
         before = self._chunks.total_bytes
         for rows in _portions(self._writer, "TRUE"):
             for store_id, _, raw, *_ in rows:
                 left, owner = self.left_of(feed_pb2.Layout.FromString(raw)), owners.get(store_id)
-                if owner in found.lacking_lists:
+                if owner in suspects or store_id in adopted:
                     for id_ in left:
+                        found.own_held_back_bytes += (store_id in adopted) * (self._chunks.size_of(id_) or 0)
                         self._chunks.remove(id_)
                 elif owner in members:
                     of_others.update(left)

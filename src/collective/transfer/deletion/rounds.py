@@ -27,7 +27,7 @@ from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
-from collective.catalog.retention.surplus_copies import give_up
+from collective.catalog.retention.surplus_copies import Version, give_up
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict
 from collective.core.full_seconds import sleep_about
@@ -65,6 +65,7 @@ class Deletion:
     stopped_by: str = ""  # why the last round did not come to its end
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
+    lost_lists: list[Version] = field(default_factory=list)  # own versions that stopped or limited the last round
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
@@ -203,9 +204,13 @@ class Deletion:
             found, unconfirmed = Garbage(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
             adopted = needed_by_adopters(self.catalog.writer, self.in_step())
             steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed, adopted)
-            while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
-                await asyncio.sleep(self.rest_seconds)
-            await self.catalog.change(note_counted, found.hosted_bytes, counted, found.held_back_bytes)
+            try:
+                while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
+                    await asyncio.sleep(self.rest_seconds)
+            finally:
+                self.lost_lists = found.lost_lists
+            for_others_bytes = found.held_back_bytes - found.own_held_back_bytes
+            await self.catalog.change(note_counted, found.hosted_bytes, counted, for_others_bytes)
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
