@@ -28,12 +28,9 @@ from virtual_homes import Homes
 
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
-from collective.catalog.queries import joined_tree
 from collective.catalog.rights import revoke
 from collective.core.tasks import run_all
 from collective.wire import control_pb2, feed_pb2, submit_pb2
-
-SHORT_QUEUE_ROWS = 1024  # a queue that counts as long may hide later entries
 
 
 class Causes:
@@ -143,8 +140,6 @@ def test_a_retry_ends_with_the_tree_that_the_program_made(
                 print("alice removes a")
                 commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/media/a", recursive=True), "")
                 written -= contents(before)
-            if has_removed or faults.rates["network"]:  # a stalled call may commit changes after their refusal
-                monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", SHORT_QUEUE_ROWS)
             causes.change_between_calls()
             homes.away_until["owner"] = 0
             if dice.random() < 0.3:
@@ -178,7 +173,6 @@ def test_nothing_is_lost_while_both_write_and_causes_come_and_go(
 
     async def story(homes: Homes) -> None:
         faults, causes, bob = Faults(homes, monkeypatch), Causes(homes), homes.bob.catalog
-        monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", SHORT_QUEUE_ROWS)
         causes.change_between_calls()
         async with homes.alice.mounted(tmp_path / "hers") as hers, homes.bob.mounted(tmp_path / "his") as his:
             async with asyncio.timeout(SETTLE_SECONDS):

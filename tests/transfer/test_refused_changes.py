@@ -13,6 +13,7 @@ from support.writing import FOLDER, REFUSAL, World, WritingMember
 from collective.catalog import DataStore, Inline, datastores
 from collective.catalog.commit import dependencies, outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
+from collective.catalog.queries import joined_tree
 from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.rights import revoke
 from collective.mount.writeback.flush import expect_content
@@ -306,14 +307,28 @@ async def test_a_waiting_removal_makes_no_refused_change_needless(media: DataSto
     assert not outbox.needless_changes(bob.catalog.writer, bob.catalog.reader.store(media.feed_id))
 
 
+@pytest.mark.parametrize("short_rows", [0, 32])
 async def test_a_refused_file_hides_no_later_one_of_its_name(
-    members: World, media: DataStore, alice: WritingMember, bob: WritingMember
+    members: World, media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch, short_rows: int
 ) -> None:
+    alice = members.members["alice"]
+    monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", short_rows)
     await submit(bob, media, await bob.make(media.feed_id, b"text", b"more than the quota"))
     assert bob.names(b"/media") == [b"text"]
     put(alice.catalog, b"/media/text", b"hers")
     members.flow()
     assert [read(bob, b"/media/" + name) for name in bob.names(b"/media")] == [b"hers", b"more than the quota"]
+    commit_path(alice.catalog, operation_id(), control_pb2.MovePath(source=b"/media/text", destination=b"/media/z"), "")
+    members.flow()
+    assert bob.names(b"/media") == [b"text", b"z"]
+
+
+async def test_many_refused_files_hide_no_later_mode_of_their_folder(media: DataStore, alice: WritingMember) -> None:
+    refused = [(await alice.make(media.feed_id, b"%d" % number), REFUSAL) for number in range(50)]
+    outbox.keep_refused(alice.catalog.writer, media.feed_id, refused, now=0.0)
+    assert len(alice.names(b"/media")) == 50
+    await submit(alice, media, alice.change(set_attributes=feed_pb2.SetAttributes(inode=1, mode=0o701)))
+    assert alice.catalog.reader.tree.resolve(b"/media").mode & 0o777 == 0o701
 
 
 async def test_many_refused_files_are_not_reapplied_after_each_entry(

@@ -12,12 +12,14 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.models import DataStore
 from collective.catalog.queries.deferred_changes import DeferredChanges, inodes_of
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, ROOT_NUMBER, bounded
 from collective.catalog.tree.overlay import Overlay, StoreState
+from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
@@ -39,7 +41,9 @@ class QueuedStore:
         self._store = store
         self._state = StoreState(overlay, store, reader.own_domain)
         self._checked_seq = reader.head(store.feed_id).seq
+        self._compared_seq = self._checked_seq  # overrides hide nothing of the entries up to it
         self._has_skipped = False  # or deferred a file that has to be shown if it is refused
+        self._taken: set[tuple[int, bytes]] = set()  # folders and names that queued changes asked for in vain
         self._deferred = DeferredChanges()
         self._refused_minus_others = 0  # of the rows added so far
 
@@ -86,6 +90,8 @@ class QueuedStore:
         apply = self._overlay.apply_promised if change.promised and not refused else self._overlay.apply
         if not apply(number, self._store, operation, time_ns):
             return
+        wanted = operation.link if operation.HasField("link") else operation.create
+        self._taken.add((wanted.parent, wanted.name))
         if refused and operation.HasField("set_content"):
             self._recreate(operation)
         if operation.HasField("create"):
@@ -101,7 +107,8 @@ class QueuedStore:
     def is_outdated(self, store: DataStore, *, is_long: bool) -> bool:
         """Whether the queue has to be laid on anew: refused changes stay for long, and their overrides hide what later
         entries do to the same names and inodes. A queue that `is_long` would stall reads, so only if a refused file
-        may have lost its place. Not while changes wait: it is laid on anew once, at its end."""
+        may have lost its place, or they do hide something. Not while changes wait: it is laid on anew once, at its
+        end."""
         if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
             return True
         database = self._reader.database
@@ -112,7 +119,48 @@ class QueuedStore:
         if not is_long:
             return self._has_skipped or before != self._checked_seq
         removed = database.column(_REMOVED_SINCE, store.store_number, (before + 1) * CHANGES_PER_SEQ)
-        return self._has_skipped or any(self._overlay.overrides(located(store, inode)) for inode in removed)
+        if self._has_skipped or any(map(self._overrides, removed)):
+            return True
+        # the overrides of done rows would match most entries of a program that is writing
+        return not database.has(in_state, store.feed_id, "done") and self._may_hide_entries()
+
+    def _may_hide_entries(self) -> bool:
+        """Whether overrides hide a change in the entries since the last call. True also where these cannot be read, or
+        outnumber the rows, which are then cheaper to read."""
+        seq, self._compared_seq = self._compared_seq, self._checked_seq
+        if self._checked_seq - seq > len(self._overlay):
+            return True
+        while seq < self._checked_seq:
+            try:
+                entries = self._reader.entries_after(self._store.feed_id, seq)
+            except Corrupt:
+                return True
+            for entry in map(parse_entry, entries):
+                seq, part = seq + 1, self._reader.decrypted(entry)
+                if entry.header.seq != seq or part is None or any(map(self._hides, part.operations)):
+                    return True
+            if not entries:
+                return True
+        return False
+
+    def _hides(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Contents do not count: the overlay reads them from the tree, unless a queued one replaces them."""
+        match operation.WhichOneof("change"):
+            case "create" | "link" | "unlink" as kind:
+                change = getattr(operation, kind)
+                inode, places = change.inode, [(change.parent, change.name)]
+            case "rename":
+                move = operation.rename
+                inode, places = move.inode, [(move.from_parent, move.from_name), (move.to_parent, move.to_name)]
+            case _:
+                inode, places = operation.set_attributes.inode, []
+        return self._overrides(inode) or any(
+            (parent, name) in self._taken or self._overlay.overrides_name(located(self._store, parent), name)
+            for parent, name in places
+        )
+
+    def _overrides(self, inode: int) -> bool:
+        return self._overlay.overrides(located(self._store, inode))
 
     def _recreate(self, operation: feed_pb2.TreeOperation) -> None:
         """Turn the content of a file that is gone into its create, unless this home removed the file."""
