@@ -62,3 +62,42 @@ def test_refused_files_can_be_copied_out_and_stored_again(
     alice.ok("get", "/media/saved", tmp_path / "got")
     assert files_in(tmp_path / "got") == files
     assert "nameless" not in alice.ok("ls", "/media").out
+
+
+@pytest.mark.parametrize("cause", ["revoked", "deleted", "purged"])
+def test_a_writer_saves_his_files_of_a_datastore_that_he_cannot_read(
+    federation: Federation, tmp_path: Path, cause: str
+) -> None:
+    bob, alice = federation.found("bob", storage="200MB"), federation.join("alice", storage="200MB")
+    bob.start()
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    federation.connected()
+    files = {"large": os.urandom(9_000_000), "small": os.urandom(30_000), "inline": b"text"}
+    (source := tmp_path / "source").mkdir()
+    for name, content in files.items():
+        (source / name).write_bytes(content)
+    alice.ok("put", source / "small", "/media/folder/hers", "--level", "two")
+    wait_for(lambda: not bob.run("mkdir", "/media/probe").code, "the right to write")
+    alice.stop()
+    bob.ok("put", source, "/media/folder/his")
+    if cause == "purged":
+        bob.ok("federation", "remove", "alice", "--now")
+        bob.ok("federation", "purge", "alice", "--yes")
+    else:
+        bob.stop()
+        alice.start()
+        alice.ok("datastore", *(["delete", "-r", "/media"] if cause == "deleted" else ["revoke", "/media", WRITE[2]]))
+        bob.start()
+    wait_for(lambda: bob.run("ls", "/media/folder").code and "waiting" not in bob.ok("pending").out, "the refusal")
+    assert " /media/folder/his/large@alice" in bob.ok("pending").out
+    bob.ok("pending", "--save", saved := tmp_path / "saved")
+    assert files_in(saved) == files_in(saved / "media/folder/his") == files
+    assert bob.run("get", "/media/folder/hers", tmp_path / "hers").code
+    assert "not empty" in bob.run("pending", "--save", saved).err
+    if cause == "revoked":
+        bob.stop()
+        failed = bob.run("pending", "--save", tmp_path / "again")
+        assert failed.code
+        assert "start its coordinator" in failed.err

@@ -29,6 +29,7 @@ async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: W
     if is_queued:
         staged = await alice.make(store, b"film")
         staged.layout.CopyFrom(layout)
+        staged.operation.create.content.version_id = layout.version_id
         staged.pages.append(page)
         outbox.enqueue(alice.catalog.writer, store, [staged], now=0)
     else:
@@ -39,6 +40,7 @@ async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: W
         "node-01"
     )
     assert (found.unknown_reason, found.contents_lost) == ("", 1)
+    assert found.lost_paths == [b"/media/film"] * is_queued
 
 
 @pytest.mark.parametrize(("set_aside", "lost"), [([b"c" * 32], 1), ([b"d" * 32], 0), (None, 1)])

@@ -96,11 +96,16 @@ def shown_name(name: bytes, owner: str = "") -> str:
     return printable(name.decode(errors="backslashreplace") + (owner and f"@{owner}"))
 
 
+def with_owner(path: str, owner: str) -> str:
+    """The address of a path of the joined tree, which names the owner already where two members have the same path."""
+    return path if f"@{owner}/" in f"{path}/" else f"{path}@{owner}"
+
+
 def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
     """What the journal of a mount holds that the library does not show, why, and what mends that."""
     for one in journal.listed:
         size = f"  {format_size(one.size_bytes)}" if one.size_bytes else ""
-        path = f"{shown_name(one.path.encode())}@{one.owner}"
+        path = with_owner(shown_name(one.path.encode()), one.owner)
         yield f"{one.number or ''}  unsent  {one.change:<8} {path}{size}  {one.reason}".rstrip()
     more = journal.changes - len(journal.listed)
     if more > 0 or not journal.changes:

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from shlex import quote
 
 import click
 
-from collective.cli.arguments import check_number, current_folder, shown_name, unsent_lines
+from collective.cli.arguments import (
+    NamedPath,
+    check_number,
+    current_folder,
+    current_home,
+    shown_name,
+    unsent_lines,
+    with_owner,
+)
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
@@ -16,7 +26,8 @@ from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
+from collective.daemon.runtime import SystemClock, run
+from collective.daemon.unsent_changes import UnsentJournal, count_unsent, discard_unsent, discardable, read_unsent
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 
@@ -102,8 +113,16 @@ def restore(address: str, seq: int, destination: str) -> None:
 @click.argument("more", nargs=-1, metavar="")
 @click.option("--dry-run", is_flag=True, help="With --discard: only list what would be forgotten.")
 @click.option("--retry", is_flag=True, help="Send all refused changes again, also removals, once the cause has ended.")
+@click.option(
+    "--save",
+    type=NamedPath(path_type=Path),
+    metavar="FOLDER",
+    help="Copy the waiting and refused files into a new folder, also those of DataStores that you cannot read.",
+)
 @json_option
-def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, retry: bool) -> None:
+def pending(
+    discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, retry: bool, save: Path | None
+) -> None:
     """List changes that were made here and are not in the library yet.
 
     They wait in a mount, or until the owner of their DataStore can be reached, or that owner refused them.
@@ -114,6 +133,11 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
+    if save is not None:
+        if discarded or dry_run or retry:
+            raise click.UsageError("--save stands alone; look at the saved files before you discard their changes")
+        _save(save)
+        return
     if retry:
         if discarded or dry_run:
             raise click.UsageError("--retry stands alone; `collective pending` lists what it would send")
@@ -145,13 +169,27 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = change.path.decode(errors="backslashreplace")
-        say(f"{change.number:>8}  {change.change:<8} {path}@{change.owner}  {change.state}{reason}")
+        say(f"{change.number:>8}  {change.change:<8} {with_owner(path, change.owner)}  {change.state}{reason}")
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
         under_way = sum(journal.changes for journal in unsent_journals)
         on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
         say("Nothing would be discarded." if discarded else f"Nothing is held up.{on_the_way}")
+
+
+def _save(folder: Path) -> None:
+    from collective.daemon.commands.save_pending import save_pending  # loads the catalogue, half a second
+
+    home = current_home()
+    if unsent := count_unsent(home.mounts):
+        note(f"left out: {format_count(unsent, 'unsent change')} of mounts")
+    saved, failures = run(save_pending(home, folder, SystemClock()))
+    for name, error in failures.errors:
+        note(f"{shown_name(os.fsencode(name))}: {error.message}")
+    failed = [name for name, _ in failures.errors]
+    print_result({"saved": saved, "failed": failed}, [f"Saved {format_count(saved, 'file')}."])
+    failures.raise_first("could not be saved")
 
 
 def _versions_of(home: HomeFolder, path: bytes, owner: str) -> list[control_pb2.FileVersion]:

@@ -91,7 +91,8 @@ class ChangesReport:
                     "warning",
                     f"{row['owner']} refused {format_count(row['changes'], 'change')}"
                     f"{', the last' if row['changes'] > 1 else ''}: {row['reason']}",
-                    "collective pending lists them; --retry sends them again, --discard --all forgets them",
+                    "collective pending lists them; --retry sends them again, --save FOLDER copies their files,"
+                    " --discard --all forgets them",
                     "changes-refused",
                     row["owner"],
                 )

@@ -17,6 +17,7 @@ got a success long ago, and its user shall find it.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from typing import Protocol
 
 from collective.catalog.commit.dependencies import LASTING, DiscardedChanges, is_blocking
 from collective.catalog.commit.preconditions import changed_inode, named_places
+from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
@@ -240,9 +242,10 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingCh
         " WHERE feed_id IN (SELECT feed_id FROM datastores) AND state = ? ORDER BY number LIMIT ?"
     )
     waiting, refused = (writer.database.rows(query, state, limit) for state in (WAITING, REFUSED))
-    tree = writer.reader.tree
+    tree, up_to = writer.reader.tree, math.inf
     if waiting and not refused:
-        tree = JoinedTree(writer.reader, up_to=waiting[-1][0] + PENDING_LOOKAHEAD)
+        tree = JoinedTree(writer.reader, up_to := waiting[-1][0] + PENDING_LOOKAHEAD)
+    unshown = cache(lambda feed_id: QueuedFiles(writer.reader, writer.reader.store(feed_id), up_to))
     listed = []
     for number, feed_id, state, reason, since, raw in sorted(waiting + refused):
         store = writer.reader.store(feed_id)
@@ -251,7 +254,7 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingCh
             number=number,
             store_id=feed_id,
             owner=store.owner,
-            path=changed_path(tree, store, operation),
+            path=changed_path(tree if store.readable and not store.is_deleted else unshown(feed_id), store, operation),
             change=change_word(operation),
             state=state,
             reason=reason,

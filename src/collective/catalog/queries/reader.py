@@ -504,6 +504,10 @@ class Reader:
         )
         return {id_: (feed_pb2.Layout.FromString(layout), bool(is_placed)) for id_, layout, is_placed in rows}
 
+    def is_only_queued(self, store_id: bytes, version_id: bytes) -> bool:
+        """Whether a queued change of this home brings a version that no entry has laid out."""
+        return self._queued_layout(store_id, version_id) is not None and not self.has_version(store_id, version_id)
+
     def _queued_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout | None:
         row = self.database.row(
             "SELECT operation FROM staged WHERE version_id = ? AND feed_id = ? LIMIT 1", version_id, store_id

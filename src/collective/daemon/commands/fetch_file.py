@@ -15,6 +15,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from collective.catalog import Inline, Node
+from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.disk_errors import disk_error
@@ -39,7 +40,7 @@ FileTree = JoinedTree | PastTree
 
 async def fetch_file(
     fetcher: Fetcher,
-    tree: FileTree,
+    tree: FileTree | QueuedFiles,
     node: Node,
     target: Path,
     xattrs: Mapping[bytes, bytes],

@@ -236,8 +236,11 @@ class FederationService:
             return b""
 
     def _readable_layout(self, identity: PeerIdentity, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
-        """The layout, when the caller may read it and this member holds it; otherwise one answer for all."""
-        self._check_readable(identity, store_id, version_id)
+        """The layout, when the caller may read it and this member holds it; otherwise one answer for all. A home
+        needs no right for what it has queued itself."""
+        is_own = identity.member_domain == self.own_address.domain
+        if not (is_own and self.catalog.reader.is_only_queued(store_id, version_id)):
+            self._check_readable(identity, store_id, version_id)
         return self._layout_held(store_id, version_id)
 
     def _check_readable(self, identity: PeerIdentity, store_id: bytes, version_id: bytes = b"") -> None:

@@ -70,8 +70,8 @@ class PurgeService:
                 yield f"{path}: it is incomplete here; this home also deletes copies it cannot list{when}"
             if queued := queued_changes(writer, store):
                 yield (
-                    f"{path}: {format_count(queued, 'change')} of yours never reached its owner, and cannot be read"
-                    " after a purge: see `collective pending`"
+                    f"{path}: {format_count(queued, 'change')} of yours never reached its owner; after a purge only"
+                    " `collective pending --save FOLDER` reads their files"
                 )
         yield "that member's DataStores disappear from this home's library and mounts; other homes keep theirs"
         yield "the space comes back after a day of running, sooner on a full disk"

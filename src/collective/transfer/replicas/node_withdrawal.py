@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
+from functools import cache
 
 from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
+from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.holdings import all_lost_here, snapshot_versions, versions_stated_here
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
@@ -53,6 +55,7 @@ class NodeWithdrawal:
             return reply
         portions, unconfirmed = self._lacking(others, self._set_aside(address)), await self.unconfirmed()
         snapshots = snapshot_versions(self.catalog.writer)  # no files: the owner replaces a lost one
+        queued = cache(lambda store_id: QueuedFiles(self.catalog.reader, self.catalog.reader.store(store_id)))
         while (lacking := await asyncio.to_thread(next, portions, None)) is not None:
             for store_id, version_id in lacking:
                 if holders := set(self.catalog.reader.holders(store_id, version_id)) - {self.catalog.own_domain}:
@@ -61,8 +64,12 @@ class NodeWithdrawal:
                         reply.unknown_reason = f"{min(holders)} cannot confirm its copies now"
                     continue
                 reply.contents_lost += version_id not in snapshots
+                if len(reply.lost_paths) == NAMED_AT_MOST:
+                    continue
                 path = self.catalog.reader.tree.committed().path_of_version(store_id, version_id)
-                if len(reply.lost_paths) < NAMED_AT_MOST and path != self.catalog.reader.store(store_id).path:
+                if self.catalog.reader.is_only_queued(store_id, version_id):
+                    path = (await asyncio.to_thread(queued, store_id)).path_of_version(version_id) or path
+                if path not in (self.catalog.reader.store(store_id).path, *reply.lost_paths):
                     reply.lost_paths.append(path)
         return reply
 

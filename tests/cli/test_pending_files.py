@@ -1,0 +1,143 @@
+"""What commands say of queued files, and which of them a home gets back without READ."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from click.testing import CliRunner
+from support.catalogs import FEDERATION, TestFederation, operation_id, put, put_versions
+from support.memory import tmp_path as tmp_path
+from support.writing import REFUSAL
+
+from collective.catalog import datastores, holdings
+from collective.catalog.commit import outbox
+from collective.catalog.rights import revoke
+from collective.cli import enroll, members, status, versions
+from collective.core.address import FederatedAddress
+from collective.core.errors import NotFound
+from collective.daemon.commands import save_pending
+from collective.transfer.api.control import ControlService
+from collective.transfer.api.federation import FederationService
+from collective.transfer.api.purge import PurgeService
+from collective.wire import control_pb2, feed_pb2, submit_pb2
+
+ALICE, BOB = (f"{name}.{FEDERATION}" for name in ("alice", "bob"))
+
+
+class World:
+    """bob holds a file of alice's DataStore, which he may not read any more."""
+
+    def __init__(self, federation: TestFederation) -> None:
+        self.bob, alice = federation.add("bob"), federation.add("alice")
+        self.store = datastores.create_datastore(alice.writer, b"/media", 0, 2, {}).feed_id
+        datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"bob@{FEDERATION}")
+        put(alice, b"/media/folder/hers", b"secret")
+        self.folder = alice.reader.tree.resolve(b"/media/folder").number
+        (self.hers,) = put_versions(alice, self.store, 1, [ALICE, BOB])
+        federation.sync()
+        holdings.hold(self.bob.writer, self.store, [self.hers])
+        revoke(alice.writer, b"/media", [], f"bob@{FEDERATION}", now=federation.clock.wall())
+        federation.sync()
+
+    def refuse(self, layout: feed_pb2.Layout | None = None, **change: Any) -> None:
+        operation = feed_pb2.TreeOperation(id=operation_id(BOB), **change)
+        staged = submit_pb2.StagedOperation(operation=operation, layout=layout)
+        outbox.keep_refused(self.bob.writer, self.store, [(staged, REFUSAL)], now=0.0)
+
+    def create(self, inode: int, name: bytes, parent: int = 1, mode: int = 0o100644, **content: Any) -> None:
+        self.refuse(create={"inode": inode, "parent": parent, "name": name, "mode": mode, "content": content})
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    with closing(TestFederation(tmp_path)) as federation:
+        yield World(federation)
+
+
+async def test_each_written_file_is_saved_under_a_name_of_its_own(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.create(100, b"his", world.folder, 0o40755)
+    world.create(101, b"text", 100, inline=b"old")
+    world.create(102, b"temporary", 100)
+    world.refuse(set_content={"inode": 102, "content": {"inline": b"new"}})
+    world.refuse(rename={"inode": 102, "to_parent": 100, "to_name": b"text"})
+    world.create(103, b"folder", inline=b"no folder")
+    world.create(104, b"../../out", inline=b"bad name")
+    world.create(105, b"copy", version_id=world.hers)
+    assert outbox.pending(world.bob.writer)[3].path == b"/media/folder/his/text"
+    monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(Mock(reader=world.bob.reader)))
+    saved, failures = await save_pending.save_pending(Mock(), tmp_path / "saved", Mock())
+    assert (saved, failures.errors) == (4, [])
+    top = tmp_path / "saved/media"
+    assert {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()} == {
+        "folder/his/text": b"new",
+        "folder/his/text (2)": b"old",
+        "folder (2)": b"no folder",
+        "nameless": b"bad name",
+    }
+
+
+async def test_only_its_writer_opens_a_queued_version_without_read_and_no_committed_one(world: World) -> None:
+    his = b"v" * 16
+    for version in his, world.hers:
+        world.refuse(feed_pb2.Layout(version_id=version), set_content={"content": {"version_id": version}})
+    credentials = Mock(identity=Mock(address=FederatedAddress("coord", BOB)))
+    service = FederationService(world.bob, Mock(), Mock(), Mock(), Mock(), credentials, [], Mock())
+
+    async def ask(domain: str, version: bytes) -> None:
+        caller = Mock(peer=Mock(member_domain=domain, address=FederatedAddress("client", domain)))
+        await service.fetch_pages(caller, control_pb2.FetchPagesRequest(store_id=world.store, version_id=version))
+
+    await ask(BOB, his)
+    for refused in (BOB, world.hers), (f"carol.{FEDERATION}", his):
+        with pytest.raises(NotFound):
+            await ask(*refused)
+
+
+async def test_purge_and_delete_warn_of_queued_changes(world: World) -> None:
+    world.create(100, b"text")
+    world.bob.writer.publish_root(feed_pb2.RemoveMember(member_domain=ALICE))
+    purging = PurgeService(world.bob, Mock(), FEDERATION, AsyncMock(return_value=set()))
+    means = (await purging.purge(Mock(), control_pb2.PurgeMemberRequest(member=ALICE))).means
+    assert any("/media: 1 change of yours" in one and "pending --save" in one for one in means)
+
+    world.store = datastores.create_datastore(world.bob.writer, b"/his", 0, 1, {}).feed_id
+    world.create(100, b"text")
+    for undo in False, True:
+        request = control_pb2.DeleteDataStoreRequest(path=b"/his", undo=undo)
+        (note,) = (await ControlService(world.bob, Mock()).delete_datastore(Mock(), request)).notes
+        assert "in no other home: 1 change" in note
+        assert ("--undo" in note) != undo
+
+
+def test_purge_warns_of_unsent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, answer in ("current_folder", Mock()), ("count_unsent", 2), ("call", control_pb2.PurgeMemberReply()):
+        monkeypatch.setattr(members, name, Mock(return_value=answer))
+    assert "2 unsent changes" in CliRunner().invoke(members.purge, ["alice"]).output
+
+
+@pytest.mark.parametrize("path", ["/media/text", f"/media@{ALICE}/text", f"/media@{ALICE}"])
+def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    reply = control_pb2.ListPendingReply(changes=[{"path": path.encode(), "owner": ALICE}])
+    for name, answer in ("current_folder", Mock()), ("read_unsent", ()), ("call", reply):
+        monkeypatch.setattr(versions, name, Mock(return_value=answer))
+    assert CliRunner().invoke(versions.pending).output.count(ALICE) == 1
+
+
+def test_status_says_where_the_copies_leave_out_pending_changes() -> None:
+    store = {"owner": ALICE, "readable": True}
+    assert "pending" in status._uncounted(store, [{"owner": ALICE, "state": "refused"}])
+    assert "pending" in status._uncounted(store, [{"owner": BOB, "state": "unsent"}])
+    assert not status._uncounted(store, [{"owner": BOB, "state": "waiting"}])
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_revoking_a_node_points_to_pending_for_unnamed_files(capsys: pytest.CaptureFixture[str], lost: int) -> None:
+    enroll._print_consequences("node-01", control_pb2.RevokeMachineReply(contents_lost=lost, lost_paths=[b"/a/b"]))
+    assert ("collective pending" in capsys.readouterr().out) == (lost > 1)
