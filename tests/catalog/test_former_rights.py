@@ -21,6 +21,7 @@ from support.catalogs import (
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.entries.entry import build_entry
 from collective.catalog.requests.planners import PathChange
 from collective.catalog.rights import revoke
@@ -95,6 +96,29 @@ def test_lost_changes_are_reported_until_all_are_returned(federation: TestFedera
     assert reported(days=8) == "[]"
     hand_back(federation, alice, tail[-1])
     assert reported() == "[]"
+
+
+def test_no_loss_is_reported_of_a_deleted_datastore(federation: TestFederation, alice: Catalog) -> None:
+    datastores.create_datastore(alice.writer, b"/new", 0, 0, {})
+    alice, _ = lost_tail(federation, alice, lambda home: put(home, b"/new/a"))
+    assert list(lost_changes_findings(alice.reader, federation.clock.wall()))
+    delete_datastore(alice.writer, b"/new")
+    assert not list(lost_changes_findings(alice.reader, federation.clock.wall()))
+
+
+def test_no_loss_is_reported_of_a_datastore_that_came_back_late(federation: TestFederation, alice: Catalog) -> None:
+    """bob is excused, and answers before he has returned its definition."""
+    old = federation.saved_database("alice")
+    datastores.create_datastore(federation.catalogs["alice"].writer, b"/new", 0, 0, {})
+    put(federation.catalogs["alice"], b"/new/a")
+    federation.exchange("alice", "bob")
+    alice = federation.restart("alice", old, "bob")
+    maintenance.maintain(alice.writer, federation.clock.wall())
+    alice.writer.member_responses.answered.add(BOB)
+    maintenance.maintain(alice.writer, federation.clock.wall())
+    assert list(lost_changes_findings(alice.reader, federation.clock.wall()))
+    federation.exchange("bob", "alice")
+    assert not list(lost_changes_findings(alice.reader, federation.clock.wall()))
 
 
 @pytest.mark.parametrize("heads_are_left", [True, False])

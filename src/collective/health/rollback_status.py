@@ -101,7 +101,8 @@ def late_file_findings(writer: FeedWriter) -> Iterator[Finding]:
 
 def lost_changes_findings(reader: Reader, now: float) -> Iterator[Finding]:
     """For a week after a loss; `now` in seconds since 1970."""
-    if feeds := set(feeds_with_lost_entries(reader, now - SHOWN_SECONDS)):
+    deleted = {store.feed_id for store in reader.own_datastores() if store.is_deleted}
+    if feeds := set(feeds_with_lost_entries(reader, now - SHOWN_SECONDS)) - deleted:
         paths = {store.feed_id: store.path.decode(errors="replace") for store in reader.datastores()}
         names = ", ".join(sorted({paths.get(feed_id, "a DataStore that was created since") for feed_id in feeds}))
         yield Finding(

@@ -36,7 +36,7 @@ def open_epochs(writer: FeedWriter) -> bool:
         for feed_id in opening:
             if feed_id == writer.own_member_feed():
                 note_returned_rights(writer)
-            elif feed_id != writer.root_feed_id:
+            else:
                 note_lost_entries(writer, feed_id)
             open_epoch(writer, feed_id)
         note_unanswered(writer, not_responded(writer))

@@ -39,20 +39,20 @@ def epochs_of(reader: Reader, feed_id: bytes) -> list[Epoch]:
     return [Epoch(number, id_, first, last) for (number, id_, first, _), last in zip(rows, lasts, strict=True)]
 
 
-def _has_place(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bool:
+def has_place(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bool:
     """Whether the chain here has a place with that epoch id and seq."""
     return any(one.id == epoch_id and one.first_seq <= seq <= one.last_seq for one in epochs_of(reader, feed_id))
 
 
 def entry_standing_at(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bytes | None:
     """The hash of the entry here with that epoch id and seq, None when there is none (or it was dropped)."""
-    return reader.entry_hash(feed_id, seq) if _has_place(reader, feed_id, epoch_id, seq) else None
+    return reader.entry_hash(feed_id, seq) if has_place(reader, feed_id, epoch_id, seq) else None
 
 
 def is_folded(reader: Reader, header: feed_pb2.Header) -> bool:
     """Whether a snapshot stands here for the place that an entry claims: what stood there was checked when it came."""
     row = reader.database.row("SELECT dropped_seq FROM feeds WHERE feed_id = ?", header.feed_id)
-    return row is not None and header.seq <= row[0] and _has_place(reader, header.feed_id, header.epoch_id, header.seq)
+    return row is not None and header.seq <= row[0] and has_place(reader, header.feed_id, header.epoch_id, header.seq)
 
 
 def last_kept_seq(reader: Reader, feed_id: bytes, base: feed_pb2.Position) -> int:
