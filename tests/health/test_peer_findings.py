@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 from support.catalogs import FEDERATION, TestFederation
 from support.memory import tmp_path as tmp_path
@@ -10,7 +11,7 @@ from support.memory import tmp_path as tmp_path
 from collective.catalog import datastores
 from collective.catalog.feeds import rollback_check
 from collective.gossip import State
-from collective.health.component_findings import invited_notes, peer_findings, storage_note
+from collective.health.component_findings import invited_members, invited_notes, peer_findings, storage_note
 from collective.transfer.feeds.gossip_view import PeerState
 
 
@@ -35,6 +36,18 @@ def test_who_lost_his_home_is_not_told_to_remove_his_friends(tmp_path: Path) -> 
     assert "remove" in note.mend
     rollback_check.record_unverified(alice.writer, rollback_check.ALL_FEEDS, rollback_check.LOST)
     assert not list(invited_notes(alice.writer, {bob}))
+
+
+def test_a_new_home_does_not_take_the_members_for_newcomers(tmp_path: Path) -> None:
+    """A bundle has the root feed, and no member's record."""
+    federation = TestFederation(tmp_path)
+    alice = federation.add("alice")
+    with patch.object(alice.reader, "feeds_for", return_value={alice.writer.root_feed_id}):
+        bob, carol = federation.add("bob", sync=False), federation.add("carol", sync=False)
+    assert invited_members(alice.writer) == {bob.own_domain, carol.own_domain}
+    assert not invited_members(carol.writer)
+    federation.exchange("alice", "carol")
+    assert invited_members(carol.writer) == {bob.own_domain}
 
 
 def test_a_home_that_was_started_without_storage_is_told_so(tmp_path: Path) -> None:

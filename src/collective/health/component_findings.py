@@ -255,6 +255,15 @@ def member_node_findings(silent_nodes: Mapping[str, Sequence[str]]) -> Iterable[
             yield Finding("warning", f"{address} does not answer, as its home reports", mend, MEMBER_NODE_DOWN, address)
 
 
+def invited_members(writer: FeedWriter) -> set[str]:
+    """Members that were admitted and have said nothing yet. A new home cannot tell while it lacks even the record of
+    the member that admits: it counts the others as unreachable."""
+    reader = writer.reader
+    silent = {member.domain for member in reader.members() if member.record is None}
+    is_new = reader.root_state().signer in silent - reader.removed_members() and not writer.unverified_feeds()
+    return set() if is_new else silent
+
+
 def invited_notes(writer: FeedWriter, invited: Set[str]) -> Iterable[Finding]:
     """`invited`: who was admitted and has said nothing yet. After the loss of the database that looks so of all, whose
     help is needed then."""

@@ -19,6 +19,7 @@ from collective.health.component_findings import (
     drain_notes,
     failed_findings,
     full_member_notes,
+    invited_members,
     invited_notes,
     lost_file_findings,
     member_node_findings,
@@ -116,7 +117,7 @@ class StatusService:
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
         changes = ChangesReport(self.catalog, [journal for journal in self.journals() if journal.reason])
-        invited = {member.domain for member in reader.members() if member.record is None}
+        invited = invited_members(writer)
         unchecked, moved = self.chunk_repair.losses.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)
         own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]
