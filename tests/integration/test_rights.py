@@ -93,6 +93,11 @@ def test_rights_are_passed_on(three: tuple[Home, Home, Home]) -> None:
     assert kept.code == 1
     assert "*@media.collective may READ" in kept.err
 
+    alice.kill()
+    failed = bob.run("datastore", "grant", "/media", "read", "carol@media.collective").err
+    assert "alice@media.collective's home, which records the rights in its DataStores, cannot be reached" in failed
+    assert "nothing was changed" in failed
+
 
 @pytest.mark.parametrize("release", ["", RELEASES[1]], ids=["today", "released"])
 def test_a_new_datastore_has_no_rights_of_the_one_before_it(

@@ -20,8 +20,8 @@ from collective.core.address import (
     parse_pattern,
     path_and_owner,
 )
-from collective.core.errors import NotFound, Refused
-from collective.net.calls import SHARE_RIGHTS, UNSHARE_RIGHTS
+from collective.core.errors import NotFound, Refused, Unreachable
+from collective.net.calls import PING, SHARE_RIGHTS, UNSHARE_RIGHTS
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, domain_meant, shown
 from collective.transfer.peers.client import PeerCalls
@@ -45,6 +45,7 @@ class GrantService:
         owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
             return await self._grant(caller, request)
+        await self._check_reachable(owner)
         return await self.peers.call(owner, SHARE_RIGHTS, request, FORWARD_SECONDS)
 
     async def revoke(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
@@ -52,6 +53,7 @@ class GrantService:
         owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
             return await self._revoke(request, "")
+        await self._check_reachable(owner)
         return await self.peers.call(owner, UNSHARE_RIGHTS, request, FORWARD_SECONDS)
 
     async def plan_revocation(
@@ -97,6 +99,17 @@ class GrantService:
         return await self._revoke(request, caller.peer.member_domain)
 
     # ------------------------------------------------------------ inside
+
+    async def _check_reachable(self, owner: str) -> None:
+        """A call of its own: a change whose call fails may have been made. Raises: Unreachable, Refused."""
+        try:
+            await self.peers.call(owner, PING, control_pb2.PingRequest(), FORWARD_SECONDS)
+        except Unreachable as error:
+            identity = member_identity(owner)
+            raise Unreachable(
+                f"{identity}'s home, which records the rights in its DataStores, cannot be reached",
+                f"nothing was changed; repeat this when it answers: collective ping {identity}",
+            ) from error
 
     async def _revoke(self, request: control_pb2.RevokeRightsRequest, giver: str) -> control_pb2.RevokeRightsReply:
         def take_back(writer: FeedWriter) -> list[feed_pb2.Grant]:
