@@ -40,6 +40,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon import joining
+from collective.daemon.coordinator.membership import Membership
 from collective.daemon.founding import Reachability, admitted_home
 from collective.daemon.home import Home
 from collective.identity import (
@@ -594,6 +595,14 @@ async def test_a_deputy_that_was_off_gets_the_key_from_another_member(world: Wor
     means = (await removal.remove_member(Caller(None), control_pb2.RemoveMemberRequest(member="alice"))).means
     assert [line.partition("@")[0] for line in means if "may be off" in line] == ["carol"]
     assert any("root key" in line for line in means)
+
+
+@pytest.mark.parametrize("before", ["jim", "the certificate cannot be read: "])
+async def test_a_refusal_that_only_contains_the_own_name_prevents_no_take_over(before: str) -> None:
+    """The removal of jimbob, or words from the certificate of whoever answers in the root holder's place."""
+    membership = Mock(_answers=AsyncMock(side_effect=Refused(f"{before}bob.example was removed from the federation")))
+    membership._context.catalog.own_domain = "bob.example"
+    assert not await Membership._can_be_asked(membership, "jimbob.example")
 
 
 async def begun(world: World, home: Home) -> tuple[InviteKeys, admission_pb2.PendingJoin]:

@@ -17,7 +17,6 @@ from collective.admission import (
     RecoveryService,
     RemovalService,
 )
-from collective.catalog.commit.outbox import removal_reason
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.daemon.audit_log import AuditedObserver, AuditLog
 from collective.daemon.coordinator.context import HomeContext
@@ -129,7 +128,8 @@ class Membership:
         try:
             return await self._answers(domain)
         except CollectiveError as error:
-            if removal_reason(self._context.catalog.own_domain) in error.message:
+            # the whole text: others may name a member with a longer name, or quote a stranger's certificate
+            if error.message == f"{self._context.catalog.own_domain} was removed from the federation":
                 raise
             return False
 
