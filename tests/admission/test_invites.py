@@ -628,6 +628,8 @@ async def test_joining_goes_on_as_it_is_typed_again(world: World) -> None:
     """A second request would find the invite used up; and the inviter's address may be another by then."""
     home = Home(world.folder / "bob")
     keys, pending = await begun(world, home)
+    with pytest.raises(Misconfigured, match="has not finished joining"):
+        home.check()
     for name in ("", "Bob", f"bob@{FEDERATION}", f"bob.{FEDERATION}"):
         assert _interrupted(home, keys, name, ["127.0.0.1:1"]) == pending
     assert _interrupted(home, keys, "carol", []) is None

@@ -139,6 +139,11 @@ class HomeFolder:
         return self.path / "unfinished"
 
     @property
+    def joining(self) -> Path:
+        """The request to join, until it is answered."""
+        return self.path / "joining"
+
+    @property
     def stolen(self) -> Path:
         """The old member's home, while `recover --stolen` is not finished."""
         return self.path / "stolen"
@@ -207,6 +212,11 @@ class HomeFolder:
             hint += "; if there was one, mount its disk instead"
             if HomeFolder(self.stolen).is_made:
                 hint = "`collective recover --stolen` is not finished here: type the same line again"
+            elif self.joining.exists():
+                raise Misconfigured(
+                    f"{self.path} has not finished joining: its request waits for the home that admits members",
+                    "leave `collective federation join` running; if it has ended, type the same line again",
+                )
             raise Misconfigured(f"there is no home at {self.path}", hint)
 
     @contextlib.contextmanager

@@ -126,7 +126,7 @@ def keep_request(home: Home, pending: admission_pb2.PendingJoin) -> None:
     """Durable before it is sent: the admitted home knows it."""
     ensure_private_directory(home.path)
     pending.format = FORMAT
-    write_private(home.path / "joining", pending.SerializeToString())
+    write_private(home.joining, pending.SerializeToString())
 
 
 def kept_request(home: Home) -> admission_pb2.PendingJoin | None:
@@ -134,13 +134,13 @@ def kept_request(home: Home) -> admission_pb2.PendingJoin | None:
     if home.is_made:
         return None
     try:
-        pending = admission_pb2.PendingJoin.FromString((home.path / "joining").read_bytes())
+        pending = admission_pb2.PendingJoin.FromString(home.joining.read_bytes())
     except FileNotFoundError:
         return None
     except DecodeError as error:
-        raise Misconfigured(f"{home.path / 'joining'} is broken", "delete it and join again with the code") from error
+        raise Misconfigured(f"{home.joining} is broken", "delete it and join again with the code") from error
     if pending.format != FORMAT:
-        raise Misconfigured(f"{home.path / 'joining'} is of a later version", "use that version")
+        raise Misconfigured(f"{home.joining} is of a later version", "use that version")
     return pending
 
 
@@ -159,7 +159,7 @@ async def finish_joining(
         raise
     except CollectiveError as error:
         if len(pending.places) == 1 or not isinstance(error, NotFound | Corrupt):
-            (home.path / "joining").unlink(missing_ok=True)
+            home.joining.unlink(missing_ok=True)
         raise
     check_bundle(pending.join, raw)
     reach = Reachability(pending.endpoints if pending.endpoints_told else None, pending.open_ports)
@@ -167,7 +167,7 @@ async def finish_joining(
     reported = bundle.issuer_endpoints if bundle.issuer_domain == pending.server else ()
     met = [(pending.server, place_as_endpoint(place, reported)) for place in pending.places]
     admitted_home(home, clock, raw, reach, met)
-    (home.path / "joining").unlink(missing_ok=True)
+    home.joining.unlink(missing_ok=True)
     await _introduce(home, bundle.member_domain, pending.places)
     return bundle
 
