@@ -17,7 +17,7 @@ from obstore.store import MemoryStore
 from support.clocks import ManualClock
 
 from collective.chunks import ChunkStore, EncryptedChunk
-from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS, Bucket, StoredObject
+from collective.chunks.bucket import ABSENT_SECONDS, FRESH_SECONDS, ROUND_SECONDS, Bucket, StoredObject
 from collective.chunks.object_index import ObjectIndex, ObjectName
 from collective.chunks.write_breaker import MOST_FAILURES
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Unreachable
@@ -394,7 +394,7 @@ async def test_a_chunk_with_two_objects_is_one_chunk(world: World, make_chunk: M
     await store.close()
 
 
-@pytest.mark.parametrize("damage", ["is gone", "was cut off", "was found broken"])
+@pytest.mark.parametrize("damage", ["is gone", "was cut off", "was changed"])
 async def test_a_chunk_that_is_offered_again_replaces_its_object_at_once(
     world: World, make_chunk: MakeChunk, damage: str
 ) -> None:
@@ -411,8 +411,6 @@ async def test_a_chunk_that_is_offered_again_replaces_its_object_at_once(
         world.objects.put(name, chunk.encrypted[:500], use_multipart=False)
     else:
         world.objects.put(name, bytes(world.objects.head(name)["size"]), use_multipart=False)
-        with pytest.raises(Unreachable):
-            store.check(chunk.id)
     world.objects.rename(f"owner/{store.marker}", "away")
     with pytest.raises(Unreachable, match="lacks this node's marker"):
         store.set_aside_broken([chunk.id])
@@ -465,3 +463,19 @@ async def test_no_upload_relies_on_an_object_that_a_look_has_just_found_broken(
         store.look()
     await store.close()
     assert answers == {False}
+
+
+async def test_a_drain_reads_back_only_older_objects_and_one_wrong_answer_loses_none(
+    world: World, make_chunk: MakeChunk
+) -> None:
+    store = world.open()
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    (name,) = world.names()
+    world.objects.put("wrong", bytes(world.objects.head(name)["size"]), use_multipart=False)
+    with patch.object(Objects, "get", side_effect=[world.objects.get("wrong"), world.objects.get(name)]) as get:
+        for reads in (0, 2):
+            store.set_aside_broken([chunk.id], trust_fresh=True)
+            assert (store.has(chunk.id), get.call_count) == (True, reads)
+            world.clock.advance(FRESH_SECONDS)
+    await store.close()

@@ -89,8 +89,9 @@ class Backend(Protocol):
     def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """The chunk's file, which the caller closes; None unless it opens without a wait for a disk or server."""
 
-    def fault_of(self, id_: bytes) -> str:
-        """Why a chunk is gone or broken, as far as that shows without scrubbing; else "". Raises: Unreachable."""
+    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
+        """Of a backend that is not scrubbed: why a chunk is gone or broken, else "". With `trust_fresh` the size is
+        enough of one that was just written. Raises: Unreachable."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Move a broken chunk to the quarantine, unless it is missing or UNREADABLE, or the disk is read-only."""

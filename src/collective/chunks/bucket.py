@@ -15,6 +15,7 @@ Source: docs/protocol/chunks.md.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 import secrets
 import threading
@@ -45,6 +46,8 @@ ROUND_SECONDS = 86_400.0  # between two comparisons of the index with the bucket
 LOOK_SECONDS = 3.0  # that one call of `look` spends on each of its tasks, about
 NO_LIMIT_BYTES = 1 << 62  # an object store does not say what is free: the pledge alone counts
 LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
+FRESH_SECONDS = 600.0  # a drain asks for its copies a minute after it made them
+FRESH_KEPT = 32_768  # objects, of a minute of small chunks: 10 MB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
 HOME_MARKER = "owner/home-"
 
@@ -125,8 +128,9 @@ class Bucket:
         self._unread: Retries = {}  # the store did not give them
         self._unlisted: set[ObjectName] = set()  # in the index, and not as a listing shows them
         self._suspects: dict[ObjectName, float] = {}  # missing or broken once, and when
-        self._reads_lock = threading.Lock()
+        self._caches_lock = threading.Lock()
         self._read_lately = BoundedMap[bytes, StoredObject](LISTS_KEPT)
+        self._written_at = BoundedMap[ObjectName, float](FRESH_KEPT)
         self._breaker = WriteBreaker()
         self._next_folder, self._round_began = 0, clock.monotonic()
         self.marker = self._node = ""
@@ -251,6 +255,8 @@ class Bucket:
             self._client.put(str(name), b"".join((encrypted, trailer_of(hashes))))
             self._breaker.write_succeeded()
             self._index.add(name)
+            with self._caches_lock:
+                self._written_at[name] = self._clock.monotonic()
         except CollectiveError as error:
             refusal = error.bare()
             self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
@@ -260,7 +266,7 @@ class Bucket:
 
     @contextlib.contextmanager
     def reading(self, id_: bytes, size_bytes: int) -> Iterator[StoredObject]:
-        with self._reads_lock:
+        with self._caches_lock:
             chunk = self._read_lately.get(id_)
             if chunk is None:
                 name = self._index.find(id_)
@@ -295,16 +301,19 @@ class Bucket:
         return self._client.failure("gives wrong bytes", fault)
 
     def _forget(self, id_: bytes) -> None:
-        with self._reads_lock:
+        with self._caches_lock:
             if (chunk := self._read_lately.pop(id_, None)) is not None:
                 chunk.dropped = True
 
-    def fault_of(self, id_: bytes) -> str:
-        """Reads only an object that is missing, has another size, or was found broken before."""
-        name = self._index.find(id_)
-        if name is None or (name not in self._suspects and self._is_stored(name)):
+    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
+        """Reads the object, and once more if it seems broken."""
+        if (name := self._index.find(id_)) is None:
             return ""
-        return self._judge(name, self._list)
+        is_fresh = self._clock.monotonic() - self._written_at.get(name, -math.inf) < FRESH_SECONDS
+        if trust_fresh and is_fresh and name not in self._suspects and self._is_stored(name):
+            return ""
+        listing = cache(self._list)
+        return self._read_whole(name, listing) and self._judge(name, listing)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         self._index.set_aside(id_, reason)
@@ -390,7 +399,7 @@ class Bucket:
         for name in sorted(name for name, since in self._suspects.copy().items() if now - since >= ABSENT_SECONDS):
             self._suspects[name] = now  # if the store fails on this one, the others come first
             if self._index.find(name.id) == name and (fault := self._judge(name, listing)):
-                lost(name.id, fault)  # while it is a suspect: an upload relies on any other object of the right size
+                lost(name.id, fault)  # while it is a suspect: a drain relies on any other fresh object
             del self._suspects[name]
             yield
 

@@ -254,8 +254,8 @@ class Disk:
                     what = f"had its file {MARKER} moved or replaced"
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
-    def fault_of(self, id_: bytes) -> str:
-        """Only reading shows one."""
+    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
+        """It is scrubbed."""
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:

@@ -306,14 +306,14 @@ class ChunkStore:
         with self._reading(id_) as file:
             file.check(id_)
 
-    def set_aside_broken(self, ids: Iterable[bytes]) -> None:
-        """`check` these chunks. An object store is only asked for them: it checks its own disks, and reads cost money
+    def set_aside_broken(self, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
+        """`check` these chunks. `trust_fresh`: what an object store has just taken is not read back, which costs money
         there. Raises: Full, Misconfigured, Unreachable."""
         for id_ in ids:
             if self.is_scrubbed:
                 with contextlib.suppress(NotFound, Corrupt):
                     self.check(id_)
-            elif fault := self._backend.fault_of(id_):
+            elif fault := self._backend.fault_of(id_, trust_fresh=trust_fresh):
                 self.quarantine(id_, fault)
 
     def uncache(self, ids: Iterable[bytes]) -> None:

@@ -274,7 +274,8 @@ class NodeService:
         if request.sealed_sizes and len(request.sealed_sizes) != len(request.chunk_ids):
             raise Refused("there are not as many sizes as chunks")
         if request.check:
-            await self._check(caller, request.chunk_ids)
+            # without a ticket it is a drain, which asks for every copy that it has just made
+            await self._check(caller, request.chunk_ids, trust_fresh=not request.handle)
         present = [self.store.keeps(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
         senders = [self._senders.get(id_, ()) for id_ in request.chunk_ids]
         if only_sent:
@@ -285,12 +286,12 @@ class NodeService:
             reply.sent_by_others.extend(bool(sent) and member not in sent for sent in senders)
         return reply
 
-    async def _check(self, caller: DataCaller, ids: Iterable[bytes]) -> None:
+    async def _check(self, caller: DataCaller, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
         """Set aside what is broken or gone, before a program of this member relies on it and drops its own bytes."""
         if caller.peer.member_domain == self.policy.member_domain and (listed := [*filter(self.store.has, ids)]):
             self._refuse_if_hung()
             async with self.limits.reading:
-                await asyncio.to_thread(self.store.set_aside_broken, listed)
+                await asyncio.to_thread(self.store.set_aside_broken, listed, trust_fresh=trust_fresh)
 
     # ------------------------------------------------------------ own coordinator
 
