@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from collective.chunks.disk import MARKER
 from collective.chunks.object_index import INDEX_FILE, ObjectIndex
 from collective.core.errors import Misconfigured
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.node import refuse_other_backend
 from collective.daemon.object_stores import s3_settings
+from collective.daemon.own_disks import note_disk
 
 KEY = {"AWS_ACCESS_KEY_ID": "variable", "AWS_SECRET_ACCESS_KEY": "variable"}
 TOKEN = {"AWS_SESSION_TOKEN": "variable"}
@@ -71,3 +73,15 @@ def test_an_endpoint_for_s3_alone_is_found(tmp_path: Path, section: str) -> None
     (file := tmp_path / "config").write_text(f"[default]\n{section}s3 =\n  a = b\n  endpoint_url = http://[::1]:8333\n")
     variables = {"AWS_CONFIG_FILE": str(file), "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "none"), "AWS_PROFILE": ""}
     assert s3_settings(KEY | variables)["endpoint"] == "http://[::1]:8333"
+
+
+def test_a_node_may_leave_an_empty_disk_for_a_bucket(tmp_path: Path) -> None:
+    home, disk = HomeFolder(tmp_path), tmp_path / "disk"
+    (disk / "chunks" / "00").mkdir(parents=True)
+    for file in (disk / MARKER, tmp_path / "node-01.disk"):
+        file.write_text("marker")
+    note_disk(home, "node-01", disk)
+    refuse_other_backend(home, "node-01", "s3://films")
+    (disk / "chunks" / "00" / "chunk").touch()
+    with pytest.raises(Misconfigured, match="not in s3://films"):
+        refuse_other_backend(home, "node-01", "s3://films")

@@ -25,7 +25,9 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
 from collective.daemon.own_disks import (
+    SUFFIX,
     folder_id,
+    has_unused_disk,
     misplaced_disk_hint,
     note_disk,
     note_limits,
@@ -202,11 +204,11 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
     One that has had both may use either. Blocks. Raises: Misconfigured."""
     disk_note, index = home.path / f"{node}.disk", home.path / f"{node}.bucket"
     is_bucket = bool(bucket_of(place)[0])
-    if is_bucket and disk_note.exists() and not has_index(index):
+    if is_bucket and disk_note.exists() and not has_index(index) and not has_unused_disk(home, node):
         raise Misconfigured(
             f"{node} has its chunks in {noted_disk(home, node) or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
-            f"if that disk is empty or gone for good: rm {shlex.quote(str(disk_note))}",
+            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}",
         )
     if not is_bucket and not disk_note.exists() and has_index(index):
         raise Misconfigured(
@@ -227,6 +229,10 @@ async def _open_store(home: HomeFolder, settings: NodeSettings, credentials: Cre
     bucket = await asyncio.to_thread(
         open_bucket, home, settings.name, address, ca_key_hash, settings.storage_path, clock
     )
+    if await asyncio.to_thread(has_unused_disk, home, settings.name):  # a start without the option must not go back
+        for suffix in (".disk", SUFFIX):
+            with suppress(OSError):
+                (home.path / f"{settings.name}{suffix}").unlink()
     return ChunkStore(bucket, settings.storage_bytes)
 
 

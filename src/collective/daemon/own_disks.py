@@ -8,7 +8,7 @@ import shlex
 from functools import partial
 from pathlib import Path
 
-from collective.chunks import DiskReader
+from collective.chunks import DiskReader, is_served
 from collective.chunks.disk import BOOT_ID, MARKER
 from collective.core.address import parse_address
 from collective.core.disk_threads import DiskThreads, unless_hung
@@ -114,6 +114,17 @@ def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
     try:
         marker = unless_hung(folder, (folder / MARKER).read_bytes)
         return marker.strip() == (home.path / f"{node}.disk").read_bytes().strip()
+    except OSError:
+        return False
+
+
+def has_unused_disk(home: HomeFolder, node: str) -> bool:
+    """Whether the node's disk is mounted, not being served, and without chunks. Blocks."""
+    folder = Path(noted_disk(home, node))
+    if not is_mounted(home, node, folder) or is_served(folder):
+        return False
+    try:
+        return not any(map(os.listdir, (folder / "chunks").iterdir()))
     except OSError:
         return False
 
