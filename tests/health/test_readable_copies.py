@@ -205,7 +205,7 @@ async def test_an_object_store_that_is_down_lowers_availability(
     for error in ("", failed.value.message):
         status = lane_pb2.NodeStatusReply(storage_path="s3://films/a", disk_errors=len(error), last_disk_error=error)
         report = service.document([replace(ANSWERS, status=status)], peers(bob=bob, carol=State.ALIVE))
-        assert ("An object store reports errors" in summary(report)) == bool(error)
+        assert ("An object store reports errors" in summary(report)) == bool(error and call[0] not in ("put", "delete"))
         await watch.note(report, 30.0)
     assert service.history.availability(store_of(alice).feed_id.hex()) == share
 

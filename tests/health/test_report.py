@@ -24,10 +24,11 @@ from collective.cli.main import collective
 from collective.cli.printing import say
 from collective.cli.report_text import _complete, finding_lines, pledge_lines, safety_lines
 from collective.cli.status import _authority_line
+from collective.cli.storage import _node_lines
 from collective.core.address import parse_address
 from collective.gossip import State
 from collective.health import Finding
-from collective.health.component_findings import slow_findings
+from collective.health.component_findings import node_findings, slow_findings
 from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
 from collective.health.store_safety import (
@@ -36,7 +37,6 @@ from collective.health.store_safety import (
     assess,
     backup_findings,
     copy_findings,
-    object_store_fails,
 )
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.record import NodeRecord
@@ -289,10 +289,26 @@ def test_a_silent_node_is_not_called_fine() -> None:
 @pytest.mark.parametrize(("path", "words"), [("s3://films/a", "may be out of reach"), ("/mnt", "Everything can")])
 def test_a_failing_object_store_is_not_called_readable(path: str, words: str) -> None:
     """Its node answers all the same. A disk's errors are counted since the start, a store's while they last."""
-    status = lane_pb2.NodeStatusReply(disk_errors=1, storage_path=path)
+    status = lane_pb2.NodeStatusReply(disk_errors=1, last_disk_error="refused", storage_path=path)
     node = NodeRecord(parse_address("node-01@alice.media.collective"), 0, {}, [], [], status=status)
     report = {"available": True, "healthy": True, "findings": [{"kind": "disk-errors"}]}
-    assert words in summary({**report, "object_store_errors": object_store_fails(node)})
+    assert words in summary({**report, "object_store_errors": bool(node.store_read_error)})
+
+
+@pytest.mark.parametrize(
+    ("error", "is_silent"),
+    [("cannot be listed: 403", True), ("cannot be written to: 403", False), ("cannot be read: 404 (NoSuchKey)", False)],
+)
+def test_other_homes_learn_of_an_object_store_that_cannot_be_read(error: str, is_silent: bool) -> None:
+    status = lane_pb2.NodeStatusReply(last_disk_error=f"the store {error}", storage_path="s3://films/a")
+    node = NodeRecord(parse_address("node-01@alice.media.collective"), 0, {}, [], [], status=status)
+    assert node.is_silent_to_others == is_silent
+
+
+def test_the_list_of_nodes_says_why_the_embedded_one_has_not_started() -> None:
+    findings = [vars(one) for one in node_findings([], {}, "node.log", ("403", "look at the key"))]
+    lines = _node_lines({"running": True, "nodes": [], "notes": [], "findings": findings})
+    assert [*lines] == ["  the storage node has not started yet: 403", "    look at the key"]
 
 
 def commands_named(text: str) -> Iterator[list[str]]:

@@ -104,8 +104,12 @@ def _unregistered(report: dict[str, Any]) -> list[str]:
 
 def _node_lines(report: dict[str, Any]) -> Iterator[str]:
     unregistered = _unregistered(report)
+    down = (one for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down")
     if not report["running"]:
         yield f"  {NODES_UNKNOWN}"
+    elif embedded := next((one for one in down if not one.get("subject")), None):  # it has not started
+        yield f"  {embedded['message']}"
+        yield f"    {embedded['mend']}"
     elif not report["nodes"] and not unregistered:
         yield "  this home has no storage node: start its coordinator with --storage"
     for name in unregistered:

@@ -52,7 +52,6 @@ from collective.health.store_safety import (
     backup_findings,
     copies_under_way,
     copy_findings,
-    object_store_fails,
     reach_of,
 )
 from collective.identity import Credentials
@@ -150,7 +149,7 @@ class StatusService:
             "federation": self.credentials.identity.federation_domain,
             "doubt": unverified_document(writer),
             "nodes": [self._node(node) for node in nodes],
-            "object_store_errors": any(map(object_store_fails, nodes)),
+            "object_store_errors": any(node.store_read_error for node in nodes),
             "relayed_bytes": self.relayed_bytes(),
             "loop": holds_document(self.loop()),
             "http": self.http_address(),

@@ -16,7 +16,6 @@ from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
-from collective.chunks.backend import refuses_only_changes
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
@@ -42,18 +41,6 @@ class ReachableMembers:
     failing: frozenset[str]  # this home, while an object store with chunks of it may not be readable
 
 
-def object_store_fails(node: NodeRecord) -> bool:
-    """Whether the node answers, and reports errors of its object store."""
-    return node.status is not None and node.is_bucket and bool(node.status.disk_errors or node.status.is_read_only)
-
-
-def _may_fail_reads(node: NodeRecord) -> bool:
-    """An object store that only refuses changes, such as a full one, can still be read."""
-    if node.status is None or node.is_empty or not object_store_fails(node):
-        return False
-    return not refuses_only_changes(node.status.last_disk_error)
-
-
 def reach_of(
     reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], awaited: Set[str] = frozenset()
 ) -> ReachableMembers | None:
@@ -73,7 +60,7 @@ def reach_of(
         unregistered = nodes_on_record(reader) - {str(node.address) for node in nodes} - awaited
         if not unregistered and not any(node.withholds_chunks for node in nodes):
             surely |= {reader.own_domain}
-    failing = frozenset({reader.own_domain} if any(map(_may_fail_reads, nodes)) else ())
+    failing = frozenset({reader.own_domain} if any(node.store_read_error for node in nodes) else ())
     return ReachableMembers(surely, perhaps, silent, failing)
 
 

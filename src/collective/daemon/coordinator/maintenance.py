@@ -195,8 +195,8 @@ class Maintenance:
         self._catalog.notifier.notify()
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
-        """Say which nodes do not answer: other homes learn from nothing else that their copies cannot be read."""
-        now, readable = self._now(), {str(node.address) for node in self._nodes.all() if not node.withholds_chunks}
+        """Say which nodes give no chunks: other homes learn from nothing else that their copies cannot be read."""
+        now, readable = self._now(), {str(node.address) for node in self._nodes.all() if not node.is_silent_to_others}
         stated = {node.address for node in published.nodes if node.silent}
         self._silent_since = {
             node.address: self._silent_since.get(node.address, now) for node in nodes if node.address not in readable

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from collective.chunks.backend import refuses_only_changes
 from collective.core.address import FederatedAddress
 from collective.net.data.connection import DataConnection
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -71,6 +72,17 @@ class NodeRecord:
     def is_bucket(self) -> bool:
         """Whether its status names an object store."""
         return self.status is not None and self.status.storage_path.startswith("s3://")
+
+    @property
+    def store_read_error(self) -> str:
+        """Why its object store may not give its chunks; "" also for one that only refuses changes, as when full."""
+        error = self.status.last_disk_error if self.status and self.is_bucket and not self.is_empty else ""
+        return "" if refuses_only_changes(error) else error
+
+    @property
+    def is_silent_to_others(self) -> bool:
+        """Whether other homes must not count on its chunks. A missing object concerns one, which is stated as lost."""
+        return self.withholds_chunks or bool(self.store_read_error and "NoSuchKey" not in self.store_read_error)
 
     @property
     def data_addresses(self) -> list[str]:
