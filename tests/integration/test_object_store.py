@@ -1,7 +1,8 @@
-"""A home whose storage node keeps its chunks in SeaweedFS."""
+"""A home whose storage node keeps its chunks in SeaweedFS, or in a mock of S3."""
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 from support.object_store import SeaweedFS
+from support.s3_mock import Answers, serve_answers
 
 pytestmark = pytest.mark.long
 
@@ -51,3 +53,25 @@ def _failing_node(home: Home) -> dict[str, object] | None:
     found = home.status()
     is_named = any("the object store of node-01" in finding["message"] for finding in found["findings"])
     return found["nodes"][0] if is_named else None
+
+
+@pytest.fixture
+def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
+    yield from serve_answers(monkeypatch)
+
+
+def test_a_moved_file_is_whole_in_the_bucket_with_its_lists_of_chunks(
+    answers: type[Answers], federation: Federation, tmp_path: Path
+) -> None:
+    alice = federation.found("alice", storage_path="s3://films/a", prefix=["env"])
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    (film := tmp_path / "film").write_bytes(content := os.urandom(100_000))
+    alice.ok("put", film, "/media/film")
+    (name,) = (name for name in list(answers.objects) if "chunks/" in name)
+    answers.objects[name] = bytes(8) + answers.objects[name][8:]
+    alice.ok("put", "--move", film, "/media/film")
+    alice.ok("get", "/media/film", film)
+    assert film.read_bytes() == content
+    assert alice.stop() == 0
+    assert any("pages/" in name for name in answers.objects)

@@ -1,4 +1,4 @@
-"""The copy of the database's pages on the node's disk."""
+"""The copy of the database's pages on the node's disk, or in its bucket."""
 
 from __future__ import annotations
 
@@ -7,13 +7,18 @@ import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from obstore.store import MemoryStore
 from support.catalogs import TestFederation
 
 from collective.catalog import Catalog, holdings
 from collective.chunks import page_name
+from collective.chunks.object_client import ObjectClient
 from collective.health.component_findings import page_backup_findings
+from collective.transfer.feeds import bucket_pages
+from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.page_backup import MAGIC, PageBackup, read_pages
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "chunks" / "pages-1"
@@ -49,7 +54,7 @@ def stored(alice: Catalog) -> dict[bytes, bytes]:
 
 def lose_database(alice: Catalog) -> None:
     alice.database.execute("DELETE FROM pages")
-    alice.database.execute("DELETE FROM meta WHERE key LIKE 'page_backup_%'")
+    alice.database.execute("DELETE FROM meta WHERE key LIKE 'page_backup_%' OR key LIKE 'bucket_pages_%'")
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -155,3 +160,54 @@ async def test_format_1_is_read_and_written(alice: Catalog, file: Path) -> None:
     assert list(stored(alice).values()) == [b"a page", b"another"]
     written = file.read_bytes()
     assert written.replace(written[len(MAGIC) :][:7], b"file id") == golden
+
+
+def in_bucket(alice: Catalog, objects: Mock) -> BucketPages:
+    return BucketPages(alice, lambda: ObjectClient(objects, "s3://films/a"), lambda: True)
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
+    alice: Catalog, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
+    monkeypatch.setattr(bucket_pages, "SEGMENT_BYTES", 200)
+    monkeypatch.setattr("collective.transfer.feeds.page_backup.PAGES_AT_ONCE", 2)
+    dice, objects, database = random.Random(seed), Mock(wraps=MemoryStore()), alice.database
+    backup, safe, copies = in_bucket(alice, objects), {}, [([], [])]
+    for step in range(40):
+        if dice.random() < 0.2 and (names := list(stored(alice))):
+            database.execute("DELETE FROM pages WHERE name = ?", names[-1])
+            safe.pop(names[-1], None)
+        add(alice, dice.randrange(3))
+        failing = getattr(objects, dice.choice(["put", "head", "get", "list", "delete"]))
+        failing.side_effect = OSError("refused")
+        await backup.tick(step * 100.0)
+        failing.side_effect = None
+        if backup.failure is None:
+            assert safe.items() <= stored(alice).items()
+            safe = stored(alice)
+        recorded = database.rows("SELECT key, value FROM meta WHERE key LIKE 'bucket_pages_%'")
+        copies.append((database.rows("SELECT rowid, name, page FROM pages"), recorded))
+        if dice.random() < 0.3:
+            pages, recorded = dice.choice([copies[0], copies[-1], dice.choice(copies)])
+            lose_database(alice)
+            database.execute_many("INSERT INTO pages (rowid, name, page) VALUES (?, ?, ?)", pages)
+            database.execute_many("INSERT INTO meta VALUES (?, ?)", recorded)
+            backup = in_bucket(alice, objects)
+    assert safe
+
+
+async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
+    objects = Mock(wraps=MemoryStore())
+    objects.put("pages/0123456789abcd-00000000-01234567", GOLDEN.read_bytes())
+    backup = in_bucket(alice, objects)
+    for _ in range(10):
+        add(alice, 1)
+        await backup.tick(0.0)
+    assert b"a page" in stored(alice).values()
+    assert len(objects.list().collect()) <= 3
+    objects.reset_mock()
+    await in_bucket(alice, objects).tick(0.0)
+    assert [call[0] for call in objects.method_calls] == ["list"]

@@ -3,6 +3,7 @@
     chunks/ab/<id>-<size>-<random>   encrypted bytes and trailer, as in a disk's file
     owner/<number>-<random>          marker of the node that has the bucket: the last one
     owner/home-<hash>                empty; names the home by its member CA's key
+    pages/…                          the coordinator's copy of its lists of chunks
     trial                            zeros, written and deleted to learn whether the store takes chunks again
 
 The index lies on the node's machine and says what is here. Listings add to it. A chunk is lost when its object was

@@ -43,6 +43,17 @@ FORMS = {  # the library ends in a panic at what does not fit into an address or
 def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, url: str, clock: Clock) -> Bucket:
     """Take a bucket for the node of this name, whose `address` others are shown. Blocks. Raises: Misconfigured,
     Unreachable."""
+    try:
+        return Bucket.open(objects_at(url), url, home.path / f"{node}.bucket", address, ca_key_hash, clock)
+    except BaseException as error:
+        if type(error).__name__ != "PanicException":  # the library's answer to a malformed URL; it cannot be imported
+            raise
+        hint = "look at the bucket's name, and at the host and port in AWS_ENDPOINT_URL"
+        raise Misconfigured(f"{url} cannot be opened: no request can be made of its address", hint) from error
+
+
+def objects_at(url: str) -> S3Store:
+    """The store below a bucket's prefix. Sends no request. Raises: Misconfigured."""
     name, prefix = bucket_of(url)
     settings = s3_settings(os.environ)
     endpoint = settings.get("endpoint", "")
@@ -64,7 +75,7 @@ def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, u
         }
 
     try:
-        objects = S3Store(
+        return S3Store(
             name,
             prefix=prefix or None,
             config=settings,  # type: ignore[arg-type]
@@ -79,13 +90,6 @@ def open_bucket(home: HomeFolder, node: str, address: str, ca_key_hash: bytes, u
         )
     except (BaseError, OSError, ValueError) as error:
         raise Misconfigured(f"{url} cannot be opened: {error}", "look at the prefix and the AWS_ variables") from error
-    try:
-        return Bucket.open(objects, url, home.path / f"{node}.bucket", address, ca_key_hash, clock)
-    except BaseException as error:
-        if type(error).__name__ != "PanicException":  # the library's answer to a malformed URL; it cannot be imported
-            raise
-        hint = "look at the bucket's name, and at the host and port in AWS_ENDPOINT_URL"
-        raise Misconfigured(f"{url} cannot be opened: no request can be made of its address", hint) from error
 
 
 def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:

@@ -364,6 +364,13 @@ def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
         yield Finding("warning", what, f"{failure.hint}; it is tried again within ten minutes", "page-backup-failed")
 
 
+def separate_bucket_notes(nodes: Sequence[NodeRecord], page_backup: Path) -> Iterable[Finding]:
+    """For a coordinator whose own node has no bucket: it has no key for those of other nodes."""
+    if any(node.is_bucket for node in nodes):
+        what = "files with one copy would not survive the loss of this machine: the bucket lacks their lists of chunks"
+        yield Finding("note", what, f"back up {page_backup}", "pages-not-in-bucket")
+
+
 def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes], str]) -> Iterable[Finding]:
     """Files with broken chunks. `reasons`: why one could not be fetched again, by (store, version)."""
     held, gone, examples = holdings.count_lost(writer, NAMED_AT_MOST)

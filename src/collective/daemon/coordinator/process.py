@@ -41,6 +41,7 @@ from collective.wire import feed_pb2, lane_pb2
 NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
 HOME_CHECK_SECONDS = 4.0
+LAST_PAGES_SECONDS = 10.0  # for an object store at the stop
 
 Job = Coroutine[object, object, None]  # runs for as long as the coordinator
 
@@ -94,6 +95,9 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
             if stop.is_set():  # the pages of the last changes, also during a pause after a failure
                 with guarded(observer, "page backup"):
                     await parts.snapshots.page_backup.tick(math.inf)
+                    if bucket_pages := parts.snapshots.bucket_pages:
+                        with suppress(TimeoutError):
+                            await asyncio.wait_for(bucket_pages.tick(math.inf), LAST_PAGES_SECONDS)
             await parts.close()
             home.socket.unlink(missing_ok=True)
 
@@ -189,6 +193,8 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     yield at_changes(catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0)
     yield at_changes(catalog, "hand back", parts.superseded_sender.tick, 0.25, 5.0)
     yield at_changes(catalog, "snapshots", parts.snapshots.tick, 1.0, idle_seconds=30.0)
+    if bucket_pages := parts.snapshots.bucket_pages:
+        yield at_changes(catalog, "page backup", bucket_pages.tick, 8.0)  # each upload costs money
     yield parts.writing.run()
     yield storage.deletion.run()
     yield at_changes(catalog, "copies", storage.copies.tick)

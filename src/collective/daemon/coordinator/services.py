@@ -14,7 +14,7 @@ from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
-from collective.daemon.home_folder import EMBEDDED_NODE
+from collective.daemon.home_folder import EMBEDDED_NODE, bucket_of
 from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.gossip import LAN, WAN, LocalMember
@@ -26,6 +26,7 @@ from collective.net.dns import ServiceRecords
 from collective.net.processor import lacks_aes
 from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.gossip_driver import GossipDriver, GossipParts
 from collective.transfer.feeds.gossip_view import MemberKeys
 from collective.transfer.feeds.page_backup import PageBackup
@@ -113,6 +114,22 @@ def build_snapshots(context: HomeContext) -> Snapshots:
         ),
         pages=PageRecovery(context.catalog, provider),
         page_backup=page_backup,
+        bucket_pages=_bucket_pages(context),
+    )
+
+
+def _bucket_pages(context: HomeContext) -> BucketPages | None:
+    """None unless the coordinator's own node has a bucket. That node answers only while the bucket is this home's."""
+    url, nodes = context.settings.storage_path, context.nodes
+    if not context.settings.storage_bytes or not bucket_of(url)[0]:
+        return None
+    from collective.chunks.object_client import ObjectClient  # their library is of use to these homes alone
+    from collective.daemon.object_stores import objects_at
+
+    return BucketPages(
+        context.catalog,
+        lambda: ObjectClient(objects_at(url), url),
+        lambda: any(node.is_bucket and str(node.address) == nodes.embedded.address for node in nodes.all()),
     )
 
 

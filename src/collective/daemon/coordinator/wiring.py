@@ -33,9 +33,11 @@ from collective.health.component_findings import (
     overflow_notes,
     page_backup_findings,
     replaced_words,
+    separate_bucket_notes,
     who_replaced,
 )
 from collective.health.expected_absence import parse_machine_names
+from collective.health.finding import Finding
 from collective.health.report import StatusService
 from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
@@ -227,6 +229,13 @@ class CoordinatorServices:
         self.local_nodes.close()
         await self.context.close()
 
+    def _page_backup_findings(self) -> list[Finding]:
+        failure, bucket_pages = self.snapshots.page_backup.failure, self.snapshots.bucket_pages
+        if bucket_pages:
+            return [*page_backup_findings(bucket_pages.failure or failure)]
+        notes = separate_bucket_notes(self.context.nodes.all(), self.snapshots.page_backup.path)
+        return [*page_backup_findings(failure), *notes]
+
     @cached_property
     def status(self) -> StatusService:
         """The report on this home."""
@@ -255,7 +264,7 @@ class CoordinatorServices:
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
                 *home_disk_findings(context.home.path),
-                *page_backup_findings(self.snapshots.page_backup.failure),
+                *self._page_backup_findings(),
             ),
             started_at=context.catalog.clock.monotonic(),
             answer_times=self.gossip.answer_times.copy,

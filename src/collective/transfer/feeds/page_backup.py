@@ -59,7 +59,7 @@ class PageBackup:
 
     def __init__(self, catalog: Catalog, path: Path, is_mounted: Callable[[], bool]) -> None:
         self._catalog = catalog
-        self._path = path
+        self.path = path
         self._is_mounted = is_mounted
         self._state: _State | None = None  # None: the file was not looked at since the start, or since a failure
         self._restored: tuple[int, int] | None = None  # id and length of the file that the database has all pages of
@@ -83,25 +83,25 @@ class PageBackup:
                 self._pause.reset()
                 self.failure = None
         except (OSError, CollectiveError) as error:
-            self._catalog.observer.error("pages.backup_failed", file=str(self._path), reason=str(error))
+            self._catalog.observer.error("pages.backup_failed", file=str(self.path), reason=str(error))
             self._pause.begin(now)
             if isinstance(error, OSError):
-                self.failure = disk_error(error, f"{self._path} cannot be written")
+                self.failure = disk_error(error, f"{self.path} cannot be written")
 
     def _has_new_pages(self, state: _State) -> bool:
         last = self._catalog.reader.database.row("SELECT rowid, name FROM pages ORDER BY rowid DESC LIMIT 1")
-        return last is not None and (last[0], _number(last[1])) != (state.row, state.name)
+        return last is not None and (last[0], as_integer(last[1])) != (state.row, state.name)
 
     async def _update(self, *, is_first: bool) -> _State:
         database = self._catalog.reader.database
         recorded = _State(*(database.meta(_META + field.name) or 0 for field in fields(_State)))
-        found = await asyncio.to_thread(_id_and_length, self._path)
+        found = await asyncio.to_thread(_id_and_length, self.path)
         is_own = found == (recorded.file_id, recorded.size_bytes)
         if not is_own and found != self._restored:
             await self._restore()
         self._restored = found
         last = database.value("SELECT name FROM pages WHERE rowid = ?", recorded.row) or b""
-        continues = is_own and recorded.size_bytes and _number(last) == recorded.name
+        continues = is_own and recorded.size_bytes and as_integer(last) == recorded.name
         write = partial(self._extend, recorded, renew=is_first) if continues else self._replace
         return await finish(asyncio.ensure_future(self._write(write)))  # else a stop would leave it unrecorded
 
@@ -112,20 +112,20 @@ class PageBackup:
 
     async def _restore(self) -> None:
         count, loop = 0, asyncio.get_running_loop()
-        with closing(read_pages(self._path)) as pages:
+        with closing(read_pages(self.path)) as pages:
             while some := await finish(loop.run_in_executor(None, lambda: dict(islice(pages, PAGES_AT_ONCE)))):
                 await self._catalog.change(holdings.put_pages, some)
                 count += len(some)
         if count:
-            self._catalog.observer.info("pages.restored", file=str(self._path), pages=count)
+            self._catalog.observer.info("pages.restored", file=str(self.path), pages=count)
 
     def _extend(self, state: _State, *, renew: bool) -> _State:
         """`renew`: write it anew in any case, which mends damage. Raises: OSError, CollectiveError."""
         try:
-            with self._path.open("ab") as file:
+            with self.path.open("ab") as file:
                 longer = self._append(file, state)
         except BaseException:
-            os.truncate(self._path, state.size_bytes)
+            os.truncate(self.path, state.size_bytes)
             raise
         if renew or longer.size_bytes.bit_length() > max(state.size_bytes, MIB).bit_length():
             with suppress(OSError):  # no room for two of them: the long one does as well
@@ -134,40 +134,52 @@ class PageBackup:
 
     def _replace(self) -> _State:
         file_id = secrets.token_bytes(_NUMBER_BYTES)
-        with replacing_file(self._path, 0o600) as file:
+        with replacing_file(self.path, 0o600) as file:
             file.write(MAGIC + file_id)
-            return self._append(file, _State(_number(file_id)))
+            return self._append(file, _State(as_integer(file_id)))
 
     def _append(self, file: BinaryIO, state: _State) -> _State:
-        query = f"SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT {PAGES_AT_ONCE}"
-        while rows := self._catalog.reader.database.rows(query, state.row):
-            file.writelines(_RECORD.pack(len(page), name) + page for _, name, page in rows)
-            state = replace(state, row=rows[-1][0], name=_number(rows[-1][1]))
+        while found := next_records(self._catalog, state.row):
+            records, row, name = found
+            file.write(records)
+            state = replace(state, row=row, name=as_integer(name))
         file.flush()
         os.fsync(file.fileno())
         return replace(state, size_bytes=file.tell())
 
 
+def next_records(catalog: Catalog, row: int) -> tuple[bytes, int, bytes] | None:
+    """Some pages after a rowid as the file has them, and the rowid and name of the last; None at the end."""
+    query = f"SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT {PAGES_AT_ONCE}"
+    if not (rows := catalog.reader.database.rows(query, row)):
+        return None
+    return b"".join(_RECORD.pack(len(page), name) + page for _, name, page in rows), rows[-1][0], rows[-1][1]
+
+
 def read_pages(path: Path) -> Generator[tuple[bytes, bytes], None, None]:
-    """Name and bytes of each page that is whole; none if there is no file. After damage it goes on at the next whole
-    page. Raises: OSError."""
+    """As `pages_in`; none if there is no file. Raises: OSError."""
     with suppress(FileNotFoundError), path.open("rb") as file:
-        at = len(MAGIC) + _NUMBER_BYTES
-        while file.seek(at) and len(head := file.read(_RECORD.size)) == _RECORD.size:
-            size_bytes, beginning = _RECORD.unpack(head)
-            page = file.read(size_bytes) if 0 < size_bytes <= MOST_PAGE_BYTES else b""
-            if page and (name := page_name(page)).startswith(beginning):
-                yield name, page
-                at += _RECORD.size + size_bytes
-            else:
-                at += 1
+        yield from pages_in(file)
+
+
+def pages_in(file: BinaryIO) -> Generator[tuple[bytes, bytes], None, None]:
+    """Name and bytes of each page that is whole. After damage it goes on at the next whole page."""
+    at = len(MAGIC) + _NUMBER_BYTES
+    while file.seek(at) and len(head := file.read(_RECORD.size)) == _RECORD.size:
+        size_bytes, beginning = _RECORD.unpack(head)
+        page = file.read(size_bytes) if 0 < size_bytes <= MOST_PAGE_BYTES else b""
+        if page and (name := page_name(page)).startswith(beginning):
+            yield name, page
+            at += _RECORD.size + size_bytes
+        else:
+            at += 1
 
 
 def _id_and_length(path: Path) -> tuple[int, int]:
     """Zeros where there is no file."""
     with suppress(FileNotFoundError), path.open("rb") as file:
         file.seek(len(MAGIC))
-        return _number(file.read(_NUMBER_BYTES)), file.seek(0, os.SEEK_END)
+        return as_integer(file.read(_NUMBER_BYTES)), file.seek(0, os.SEEK_END)
     return 0, 0
 
 
@@ -177,5 +189,6 @@ def _record(writer: FeedWriter, state: _State) -> None:
             writer.database.set_meta(_META + field.name, value)
 
 
-def _number(beginning: bytes) -> int:
+def as_integer(beginning: bytes) -> int:
+    """As much of an id or a name as the table `meta` holds."""
     return int.from_bytes(beginning[:_NUMBER_BYTES])

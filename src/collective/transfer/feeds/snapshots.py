@@ -39,6 +39,7 @@ from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.upload import UploadResult, upload
+from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -357,6 +358,7 @@ class Snapshots:
     taker: SnapshotTaker
     pages: PageRecovery
     page_backup: PageBackup
+    bucket_pages: BucketPages | None = None  # has rounds of its own: its store may hang
 
     def __post_init__(self) -> None:
         """Delete the temporary files that a crash left: they are not encrypted."""
@@ -366,7 +368,8 @@ class Snapshots:
     async def tick(self, now: float) -> None:
         """A round of each, `now` in monotonic seconds. Raises: CollectiveError (made again in the next)."""
         await self.page_backup.tick(now)
-        await self.pages.tick(now, may_give_up=self.page_backup.is_restored)
+        is_restored = self.page_backup.is_restored and (self.bucket_pages is None or self.bucket_pages.is_restored)
+        await self.pages.tick(now, may_give_up=is_restored)
         await self.maker.tick(now)
         await self.page_backup.tick(now)  # the pages of a new snapshot, before the entries go that it stands for
         await self.taker.tick(self.taker.catalog.clock.wall())
