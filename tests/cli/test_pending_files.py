@@ -90,12 +90,12 @@ async def test_only_its_writer_opens_a_queued_version_without_read_and_no_commit
     credentials = Mock(identity=Mock(address=FederatedAddress("coord", BOB)))
     service = FederationService(world.bob, Mock(), Mock(), Mock(), Mock(), credentials, [], Mock())
 
-    async def ask(domain: str, version: bytes) -> None:
-        caller = Mock(peer=Mock(member_domain=domain, address=FederatedAddress("client", domain)))
+    async def ask(domain: str, version: bytes, machine: str = "client") -> None:
+        caller = Mock(peer=Mock(member_domain=domain, address=FederatedAddress(machine, domain)))
         await service.fetch_pages(caller, control_pb2.FetchPagesRequest(store_id=world.store, version_id=version))
 
     await ask(BOB, his)
-    for refused in (BOB, world.hers), (f"carol.{FEDERATION}", his):
+    for refused in (BOB, world.hers), (f"carol.{FEDERATION}", his), (BOB, his, "laptop"):
         with pytest.raises(NotFound):
             await ask(*refused)
 

@@ -115,6 +115,7 @@ class Method(NamedTuple):
     changes: str = ""
 
 
+_READ_OR_QUEUED = "READ; none when this home's built-in `client` asks for a version that is only queued here"
 _OPEN = Method(
     PROGRAMS,
     "READ",
@@ -140,9 +141,9 @@ RPC: Mapping[str, Method] = {
         "signed entries; names stay encrypted without the DataStore's key",
         "reading the database, up to what is new",
     ),
-    "Federation/OpenVersion": _OPEN,
+    "Federation/OpenVersion": _OPEN._replace(needs=_READ_OR_QUEUED),
     "Federation/OpenVersions": _OPEN,
-    "Federation/FetchPages": Method(PROGRAMS, "READ", "lists of chunks"),
+    "Federation/FetchPages": Method(PROGRAMS, _READ_OR_QUEUED, "lists of chunks"),
     "Federation/OfferCopy": Method(
         COORDINATORS,
         "owning the DataStore, or having written the version for this owner",

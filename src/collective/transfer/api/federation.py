@@ -236,9 +236,9 @@ class FederationService:
             return b""
 
     def _readable_layout(self, identity: PeerIdentity, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
-        """The layout, when the caller may read it and this member holds it; otherwise one answer for all. A home
-        needs no right for what it has queued itself."""
-        is_own = identity.member_domain == self.own_address.domain
+        """The layout, when the caller may read it and this member holds it; otherwise one answer for all. The home's
+        own client, which can open its database and keys anyway, needs no right for what is queued; enrolled ones do."""
+        is_own = identity.address == FederatedAddress("client", self.own_address.domain)
         if not (is_own and self.catalog.reader.is_only_queued(store_id, version_id)):
             self._check_readable(identity, store_id, version_id)
         return self._layout_held(store_id, version_id)
