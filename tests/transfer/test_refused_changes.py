@@ -339,6 +339,9 @@ async def test_many_refused_files_are_not_reapplied_after_each_entry(
     assert len(alice.names(b"/media")) == 50
     monkeypatch.delattr(QueuedStore, "add")
     put(alice.catalog, b"/media/new", b"")
+    mode = alice.catalog.reader.tree.resolve(b"/media").mode & 0o777
+    as_rsync = feed_pb2.SetAttributes(inode=1, mode=mode, mtime_nanoseconds=1)
+    assert await submit(alice, media, alice.change(set_attributes=as_rsync)) == ["APPLIED"]
     assert len(alice.names(b"/media")) == 51
 
 

@@ -153,10 +153,22 @@ class QueuedStore:
                 move = operation.rename
                 inode, places = move.inode, [(move.from_parent, move.from_name), (move.to_parent, move.to_name)]
             case _:
-                inode, places = operation.set_attributes.inode, []
+                return self._hides_attributes(operation.set_attributes)
         return self._overrides(inode) or any(
             (parent, name) in self._taken or self._overlay.overrides_name(located(self._store, parent), name)
             for parent, name in places
+        )
+
+    def _hides_attributes(self, change: feed_pb2.SetAttributes) -> bool:
+        """A folder's times do not count: rsync sets them at each run, and 20,000 rows take 1.3 s to reapply."""
+        if not self._overrides(change.inode):
+            return False
+        if (shown := self._state.find(change.inode)) is None or not shown.is_directory:
+            return True
+        return (
+            (change.HasField("mode") and stat.S_IMODE(change.mode ^ shown.mode) != 0)
+            or (change.HasField("uid") and change.uid != shown.uid)
+            or (change.HasField("gid") and change.gid != shown.gid)
         )
 
     def _overrides(self, inode: int) -> bool:
