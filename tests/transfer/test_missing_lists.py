@@ -179,15 +179,19 @@ async def test_status_names_an_own_file_whose_list_is_lost_until_it_is_given_up(
         commit_path(
             world.carol, operation_id(world.carol.own_domain), control_pb2.RemovePath(path=b"/carol/" + name), ""
         )
-        lost = world.file(world.carol, alone, hers, his := world.chunk())
+        lost = world.file(world.carol, alone, hers, his := world.chunk(), moved := world.chunk())
         world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=world.carol.own_domain))
         world.federation.catalogs.pop("carol").close()
         world.federation.sync()
         list(adopt_datastore(bob.writer, bob.reader.store(world.stores["carol"]), b"/carol", 0.0))
         world.stores["bob"] = bob.reader.tree.datastore_at(b"/carol")[0].feed_id
         world.released(bob, his)
+        adopted = world.stores["bob"]
+        world.stores["bob"] = datastores.create_datastore(bob.writer, b"/from-folder", 0, 1, {}).feed_id
+        world.released(bob, moved)  # an edited file, after the lists of its adopted version were dropped
+        world.stores["bob"] = adopted
         await world.days_pass(9)
-        assert set(world.disk.chunks) == {alone, hers, his}
+        assert set(world.disk.chunks) == {alone, hers, his, moved}
         assert hosted_here(bob.writer) == 2 * SIZE_BYTES
     else:
         lost = world.file(bob, alone)

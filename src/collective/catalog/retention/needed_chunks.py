@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Set
 from dataclasses import dataclass, field
+from itertools import dropwhile
 from typing import Any, Protocol
 
 from collective.catalog.commit.preconditions import content_of
@@ -247,6 +248,13 @@ class _Search:
     def _lacks_own_page(self, store_id: bytes, layout: feed_pb2.Layout) -> bool:
         return store_id in self._own and None in map(self._writer.reader.page, layout.pages)
 
+    def _own_since_adoption(self) -> set[bytes]:
+        """Own DataStores from the first adopted one on: nothing records which were made of an adopted folder."""
+        reader = self._writer.reader
+        query = "SELECT feed_id FROM datastores WHERE owner = ? ORDER BY lamport"
+        by_age = reader.database.column(query, reader.own_domain)
+        return set(dropwhile(lambda store_id: not reader.store(store_id).adopts, by_age))
+
     def hold_back(self, found: Garbage) -> Iterator[None]:
         """Take out what a missing list may name: all but the chunks that are known to be of other owners alone.
 
@@ -257,15 +265,16 @@ class _Search:
         found.lacking_lists |= {owners[store_id] for store_id in self.lacking & owners.keys()}
         adopted = {store_id for store_id, _ in found.lost_lists}
         suspects = found.lacking_lists | {owners[self._writer.reader.store(one).adopts] for one in adopted}
+        related = self._own_since_adoption() if adopted else set()
         members = self._writer.reader.active_members()
         of_others: set[bytes] = set()
         before = self._chunks.total_bytes
         for rows in _portions(self._writer, "TRUE"):
             for store_id, _, raw, *_ in rows:
                 left, owner = self.left_of(feed_pb2.Layout.FromString(raw)), owners.get(store_id)
-                if owner in suspects or store_id in adopted:
+                if owner in suspects or store_id in related:
                     for id_ in left:
-                        found.own_held_back_bytes += (store_id in adopted) * (self._chunks.size_of(id_) or 0)
+                        found.own_held_back_bytes += (store_id in related) * (self._chunks.size_of(id_) or 0)
                         self._chunks.remove(id_)
                 elif owner in members:
                     of_others.update(left)
