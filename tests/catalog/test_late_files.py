@@ -2,50 +2,186 @@
 
 from __future__ import annotations
 
+import shlex
+from dataclasses import replace
+from unittest.mock import Mock
+
 import pytest
-from catalog.test_adopting import BOB, World
-from support.catalogs import put, tree_of
+from catalog.test_adopted_queue import follow, queue, send
+from catalog.test_adopting import ALICE, BOB, CAROL, EVERY_RIGHT, World
+from support.catalogs import FEDERATION, commit_path, operation_id, put, put_versions, tree_of
+from support.memory import tmp_path as tmp_path
 
-from collective.catalog import late_files
-from collective.catalog.late_files import adopt_late_files, late_folder_name, own_outdated_adoption
-from collective.catalog.purge import awaited_adopter
+from collective.catalog import Catalog, datastores, holdings, late_files
+from collective.catalog.adopted_datastores import adopt_datastore
+from collective.catalog.commit import outbox
+from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers
+from collective.catalog.deleted_datastores import delete_datastore
+from collective.catalog.late_files import adopt_late_files, late_folder_name
+from collective.catalog.purge import awaited_adopter, purge
+from collective.catalog.rights import revoke
+from collective.core.errors import Conflict
 from collective.health.rollback_status import late_file_findings
+from collective.transfer.api.control import ControlService
+from collective.wire import control_pb2
 
 
-@pytest.mark.parametrize("is_interrupted", [False, True])
-def test_late_files_are_reported_kept_and_adopted_beside_the_others(tmp_path, monkeypatch, is_interrupted) -> None:
+class LateWorld(World):
+    def adopt_without(self, name: str = "carol") -> None:
+        """bob adopts while the only home with alice's last entries is off."""
+        self.federation.exchange("alice", name)
+        self.off = {name: self.federation.catalogs.pop(name)}
+        self.remove_alice()
+        self.new = self.adopt(self.bob)
+        self.top = b"/media/" + late_folder_name(self.old, self.new)
+        assert not list(late_file_findings(self.bob.writer))
+
+    def come_back(self) -> None:
+        self.federation.catalogs |= self.off
+        self.federation.sync()
+        self.old = self.bob.reader.store(self.old.feed_id)
+
+    async def follow_hint(self) -> str:
+        """Run the command that bob's status names; its first note."""
+        (finding,) = late_file_findings(self.bob.writer)
+        path, owner = shlex.split(finding.mend)[3].split("@")
+        request = control_pb2.AdoptDataStoreRequest(path=path.encode(), owner=owner)
+        service = ControlService(self.bob, Mock())
+        reply = await service.adopt_datastore(Mock(), request)
+        self.federation.sync()
+        assert not list(late_file_findings(self.bob.writer))
+        with pytest.raises(Conflict, match="you have adopted it"):
+            await service.adopt_datastore(Mock(), request)
+        return reply.notes[0]
+
+
+@pytest.fixture
+def world(tmp_path) -> LateWorld:
+    return LateWorld(tmp_path)
+
+
+def read(home: Catalog, path: bytes) -> bytes:
+    return home.reader.tree.content(home.reader.tree.resolve(path)).data
+
+
+@pytest.mark.parametrize("event", ["interrupted", "renamed", "new key", "purged"])
+async def test_late_files_are_reported_kept_and_adopted_beside_the_others(world, monkeypatch, event) -> None:
     monkeypatch.setattr(late_files, "NAMES_AT_ONCE", 2)
-    world = World(tmp_path)
-    bob, carol, homes = world.bob, world.carol, world.federation.catalogs
-    put(world.alice, b"/media/films/list", b"her last")
-    put(world.alice, b"/media/new/deep/note", b"note")
-    put(world.alice, b"/media/new/deep/other", b"other")
-    world.federation.exchange("alice", "carol")
-    del homes["carol"]
-    world.remove_alice()
-    new = world.adopt(bob)
+    alice, bob, carol = world.alice, world.bob, world.carol
+    if event == "new key":
+        datastores.grant(alice.writer, b"/media", EVERY_RIGHT, f"dave@{FEDERATION}")
+        world.federation.exchange("alice")
+        revoke(alice.writer, b"/media", [], f"dave@{FEDERATION}", now=alice.clock.wall())
+        world.federation.exchange("alice")
+    put(alice, b"/media/films/list", b"her last")
+    put(alice, b"/media/new/deep/note", b"note")
+    put(alice, b"/media/new/deep/other", b"other")
+    if event == "renamed":
+        datastores.rename_datastore(alice.writer, b"/media", b"/her films")
+    world.adopt_without()
     put(bob, b"/media/new", b"his")
-    assert not list(late_file_findings(bob.writer))
+    if event == "purged":
+        list(purge(bob.writer, ALICE, ()))
 
-    homes["carol"] = carol
-    world.federation.sync()
-    old, before = bob.reader.store(world.old.feed_id), tree_of(bob).keys()
-    assert [finding.kind for finding in late_file_findings(bob.writer)] == ["late-files"]
-    assert awaited_adopter(carol.writer, old, {BOB}) == BOB
-    if is_interrupted:
-        next(adopt_late_files(bob.writer, old, new))
-    list(adopt_late_files(bob.writer, old, own_outdated_adoption(bob.writer, old)))
-    world.federation.sync()
+    world.come_back()
+    before = tree_of(bob).keys()
+    assert awaited_adopter(carol.writer, world.old, {BOB}) == BOB
+    if event == "interrupted":
+        next(adopt_late_files(bob.writer, world.old, world.new))
+    assert world.top.decode() in await world.follow_hint()
 
-    top, tree = b"/media/" + late_folder_name(old, new), carol.reader.tree
     expected = {
         b"/media/films/list": b"small",
         b"/media/new": b"his",
-        top + b"/films/list": b"her last",
-        top + b"/new/deep/note": b"note",
-        top + b"/new/deep/other": b"other",
+        world.top + b"/films/list": b"her last",
+        world.top + b"/new/deep/note": b"note",
+        world.top + b"/new/deep/other": b"other",
     }
-    assert {path: tree.content(tree.resolve(path)).data for path in expected} == expected
+    assert {path: read(carol, path) for path in expected} == expected
     assert len(tree_of(carol).keys() - before) == 3 + 4, "files and folders"
-    assert not list(late_file_findings(bob.writer))
-    assert awaited_adopter(carol.writer, old, {BOB}) is None
+    assert awaited_adopter(carol.writer, world.old, {BOB}) is None
+
+
+async def test_a_late_deletion_of_the_datastore_removes_nothing(world) -> None:
+    for name, _ in world.alice.reader.tree.list(world.alice.reader.tree.resolve(b"/media").ino):
+        commit_path(world.alice, operation_id(), control_pb2.RemovePath(path=b"/media/" + name, recursive=True), "")
+    delete_datastore(world.alice.writer, b"/media")
+    world.adopt_without()
+    world.come_back()
+    assert "no file" in await world.follow_hint()
+    assert read(world.carol, b"/media/films/list") == b"small"
+
+
+@pytest.mark.parametrize("taken", [b"/films/list", b"/films"])
+async def test_another_file_of_its_name_does_not_stand_for_a_late_one(world, taken) -> None:
+    """Such as its earlier content, which an interrupted command copied before more entries arrived."""
+    put(world.alice, b"/media/films/list", b"her last")
+    world.adopt_without()
+    world.come_back()
+    put(world.bob, world.top + taken, b"other")
+    next(adopt_late_files(world.bob.writer, world.old, world.new))
+    await world.follow_hint()
+    late = [path for path in tree_of(world.bob) if path.startswith(world.top)]
+    files = [path for path in late if not world.bob.reader.tree.resolve(path).is_directory]
+    assert sorted(read(world.bob, path) for path in files) == [b"her last", b"other"]
+
+
+def let_carol_write(world: World) -> None:
+    datastores.grant(world.alice.writer, b"/media", EVERY_RIGHT, f"carol@{FEDERATION}")
+    world.federation.sync()
+    add_numbers(world.carol.writer, world.old.feed_id, lease_numbers(world.alice.writer, world.old.feed_id, CAROL, 1))
+
+
+def test_inode_numbers_that_were_leased_late_are_not_the_adopters(world) -> None:
+    let_carol_write(world)
+    queue(world.carol, b"hers")
+    world.adopt_without()
+    put(world.bob, b"/media/his", b"his")
+    world.come_back()
+    follow(world.carol)
+    send(world.carol, world.bob, world.new)
+    assert not outbox.pending(world.carol.writer)
+    assert world.bob.reader.tree.find(b"/media/hers")
+
+
+async def test_a_change_that_both_owners_committed_is_there_once(world) -> None:
+    let_carol_write(world)
+    world.federation.sync()
+    queue(world.carol, b"hers")
+    send(world.carol, world.alice, world.old)
+    world.adopt_without("dave")
+    follow(world.carol)
+    send(world.carol, world.bob, world.new)
+    world.come_back()
+    await world.follow_hint()
+    assert [path for path in tree_of(world.bob) if path.endswith(b"hers")] == [b"/media/hers"]
+
+
+async def test_the_only_holder_of_a_late_file_becomes_a_host(world) -> None:
+    """Without the new feed it would not serve its copy, and a purge would delete it."""
+    dave = world.dave
+    (film,) = put_versions(world.alice, world.old.feed_id, 1, [ALICE, dave.own_domain])
+    world.federation.exchange("alice", "dave")
+    holdings.hold(dave.writer, world.old.feed_id, [film])
+    world.bob.writer.choose_hosts = lambda feed, replicas, others: [one for one in others if one == CAROL]
+    world.adopt_without("dave")
+    world.come_back()
+    await world.follow_hint()
+    assert dave.reader.holders(world.new.feed_id, film) == [dave.own_domain]
+
+
+def test_an_adoption_does_not_end_on_a_tree_that_a_snapshot_has_replaced(world) -> None:
+    put(world.alice, b"/media/late", b"late")
+    world.adopt_without()
+    world.come_back()
+    with pytest.raises(Conflict, match="snapshot"):
+        list(adopt_late_files(world.bob.writer, replace(world.old, store_number=999), world.new))
+    assert list(late_file_findings(world.bob.writer))
+
+
+def test_nor_does_the_first_one(world) -> None:
+    world.remove_alice()
+    with pytest.raises(Conflict, match="snapshot"):
+        list(adopt_datastore(world.bob.writer, replace(world.old, store_number=999), b"/media", 0.0))
+    world.adopt(world.bob)
+    assert read(world.carol, b"/media/films/list") == b"small"

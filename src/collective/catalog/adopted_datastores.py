@@ -27,6 +27,7 @@ from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.recovery.missing_pages import want_pages
+from collective.catalog.state.stores import NUMBER_GAP
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -39,6 +40,7 @@ NAMES_AT_ONCE = 256  # some 10 ms, during which nothing else changes the catalog
 VERSIONS_AT_ONCE = 1024  # released in about as long
 MAX_PASSES = 8  # over the tree, against a program that goes on removing empty folders
 MAX_PART_BYTES = 300 * KIB  # of an entry's 1 MiB
+LATE_NUMBERS = 2 * NUMBER_GAP  # inode numbers left to leases that have not arrived, also those of one more epoch
 
 
 def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> Iterator[None]:
@@ -52,14 +54,24 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         new = _begun(writer, old) or _begin(writer, old, path, now)
     for _ in chain([None], TreeCopier(writer, old, new).all()):
         yield
-        if writer.reader.store(new.feed_id).is_deleted:
-            raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
+        check_undisturbed(writer, old, new)
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
         writer.publish(definition)
         grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
         want_pages(writer)  # an owner without room needs them to forward what others hold
+
+
+def check_undisturbed(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
+    """After each pause of an adoption. A tree that was replaced is emptied, and would pass for copied.
+
+    Raises: Conflict.
+    """
+    if writer.reader.store(new.feed_id).is_deleted:
+        raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
+    if writer.reader.store(old.feed_id).store_number != old.store_number:
+        raise Conflict(f"a snapshot of {path_text(old.path)} arrived during its adoption", "repeat the command")
 
 
 def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
@@ -147,7 +159,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     definition.path, definition.adopts, definition.adopted_whole = path, old.feed_id, False
     definition.first_late_seq = writer.reader.head(old.feed_id).seq + 1
     removed = writer.reader.removed_members()
-    first = writer.reader.next_number(old.store_number)  # the numbers of before stay those of the same files
+    first = writer.reader.next_number(old.store_number) + LATE_NUMBERS  # adopted files keep their numbers
     new = begin_feed(writer, definition, set(old.hosts) - removed - {writer.own_domain}, first)
     keep_old_keys(writer, old, new)
     return writer.reader.store(new.feed_id)

@@ -1,32 +1,38 @@
 """Adopts the files of entries that arrived after an adoption: only homes that were off had them.
 
-They go into a folder of their own, under new inode numbers. The adopter may have used their names and numbers since,
-and what a stolen home signed must replace nothing.
+They go into a folder of their own, under new inode numbers. The adopter may have used their names since, and what a
+stolen home signed must replace nothing.
 """
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from collective.catalog.adopted_datastores import NAMES_AT_ONCE, TreeCopier, adoptions_of, keep_old_keys
-from collective.catalog.commit.inode_numbers import take_numbers
+from collective.catalog.adopted_datastores import (
+    NAMES_AT_ONCE,
+    TreeCopier,
+    adoptions_of,
+    check_undisturbed,
+    keep_old_keys,
+)
+from collective.catalog.commit.inode_numbers import take_some
 from collective.catalog.datastores import definition_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, path_text
-from collective.catalog.queries.committed_tree import CHILDREN
+from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.missing_pages import want_pages
-from collective.catalog.requests.planner import committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.errors import Conflict
 
-# Without copies of contents that the adopter has deleted for good.
+# whether the inodes o and n have the same file type and content
+_ALIKE = "(o.mode >> 12, o.content, o.symlink_target) IS (n.mode >> 12, n.content, n.symlink_target)"
+# Without copies of contents that the adopter has deleted for good, and files that their writer has sent to him too.
 _LATE_FILES = (
-    "SELECT number FROM inodes i WHERE store = ? AND content_change >= ? AND NOT EXISTS (SELECT 1 FROM versions v"
-    " WHERE v.feed_id = ? AND v.version_id = i.version_id AND v.released) AND number > ? ORDER BY number"
+    "SELECT number FROM inodes o WHERE store = ? AND content_change >= ?"
+    " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.feed_id = ? AND v.version_id = o.version_id AND v.released)"
+    f" AND NOT EXISTS (SELECT 1 FROM inodes n WHERE n.store = ? AND n.number = o.number AND {_ALIKE})"
+    " AND number > ? ORDER BY number"
 )
 
 
@@ -56,13 +62,13 @@ def adopt_late_files(writer: FeedWriter, old: DataStore, new: DataStore) -> Iter
     feed = writer.reader.feed(old.feed_id)
     assert feed is not None
     keep_old_keys(writer, old, new)
-    values = old.store_number, new.first_late_seq * CHANGES_PER_SEQ, new.feed_id
+    values = old.store_number, new.first_late_seq * CHANGES_PER_SEQ, new.feed_id, new.store_number
+    check_undisturbed(writer, old, new)
     for rows in writer.database.batches(_LATE_FILES, *values, after=(0,), size=NAMES_AT_ONCE):
-        if writer.reader.store(new.feed_id).is_deleted:
-            raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
         with writer.database.change():
             _LateCopier(writer, old, new).copy([number for (number,) in rows])
         yield
+        check_undisturbed(writer, old, new)
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.first_late_seq = feed.opened_seq + 1
@@ -91,14 +97,22 @@ class _LateCopier(TreeCopier):
         self._append()
 
     def _copy(self, number: int, folder: int, name: bytes) -> None:
-        query = f"SELECT l.inode, i.mode {CHILDREN} AND l.name = ?"
-        if (standing := self.writer.database.row(query, self._tree(), folder, name)) is None:
-            taken = take_numbers(self.writer, self.new.feed_id, 1)
-            assert taken, "an owner does not run out of them"
-            self.numbers[number] = taken[0]
-            self._create(folder, name, number, taken[0])
-        elif stat.S_IFMT(standing[1]) == stat.S_IFMT(committed_mode(self.writer, self.old, number) or 0):
-            self.numbers[number] = standing[0]
-        else:
-            top = path_text(self.new.path + b"/" + late_folder_name(self.old, self.new))
-            raise Conflict(f"the name {path_text(name)} is taken in {top}", f"rename {top}, and adopt again")
+        database, tree = self.writer.database, self._tree()
+        standing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
+        pair = "SELECT 1 FROM inodes o, inodes n WHERE (o.store, o.number, n.store, n.number) = (?, ?, ?, ?)"
+        while (other := database.value(standing, tree, folder, name)) is not None:
+            if database.has(f"{pair} AND {_ALIKE}", self.old.store_number, number, tree, other):
+                self.numbers[number] = other
+                return
+            name = self._beside(name, number, other)
+        (self.numbers[number],) = take_some(self.writer, self.new.feed_id, 1)
+        self._create(folder, name, number, self.numbers[number])
+
+    def _append(self) -> None:
+        """Holders become hosts: without the new feed they would not serve their copies, nor keep them in a purge."""
+        definition = definition_of(self.writer, self.new.feed_id)
+        holders = {domain for layout in self.layouts.values() for domain in layout.members} - {self.new.owner}
+        if not holders.issubset(definition.hosts):
+            definition.hosts[:] = sorted(holders.union(definition.hosts))
+            self.writer.publish(definition)
+        super()._append()

@@ -146,7 +146,7 @@ class ControlService:
         finally:
             self.catalog.notifier.notify()
         folder = new.path + b"/" + late_folder_name(old, new)
-        result = "the late changes wrote no file"
+        result = f"the late changes wrote no file that {shown(new.path)} lacks"
         if self.catalog.reader.tree.find(folder, new.owner):
             result = f"the files of the late changes are in {shown(folder)}: move them to their places"
         notes = [result, "late removals, renames, hard links and changes of attributes are not adopted"]
