@@ -14,12 +14,14 @@ from support.s3_mock import Answers, serve_answers
 
 from collective.chunks import ChunkStore, EncryptedChunk, bucket, object_client
 from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS
+from collective.core.address import parse_address
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.daemon import object_stores
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.object_stores import open_bucket
 from collective.net.data.responses import error_head
+from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
 FOLDERS = 16  # that are listed: each costs a request
@@ -219,3 +221,16 @@ async def test_a_key_that_is_renewed_in_its_file_is_used(
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     answers.key = "renewed"
     node.store.check(node.chunks[0].id)
+
+
+async def test_one_unreadable_object_does_not_make_the_node_silent(answers: type[Answers], node: Node) -> None:
+    """It may stay so for ever, and no copy at a silent node counts for `--level two`."""
+    (name,) = (name for name in answers.objects if node.chunks[0].id.hex() in name)
+    for answers.trouble, is_silent in ((f"500 for {name}", False), ("no reading", True), ("", False)):
+        with suppress(Unreachable):
+            node.store.check(node.chunks[0].id)
+        node.wait(0)
+        status = node.store.status()
+        status.storage_path = "s3://films/a"
+        record = NodeRecord(parse_address("node-02@alice.media.collective"), 0, {}, [], [], status=status)
+        assert (bool(record.store_read_error), record.is_silent_to_others) == (bool(answers.trouble), is_silent)

@@ -297,7 +297,7 @@ def test_a_failing_object_store_is_not_called_readable(path: str, words: str) ->
 
 @pytest.mark.parametrize(
     ("error", "is_silent"),
-    [("cannot be listed: 403", True), ("cannot be written to: 403", False), ("cannot be read: 404 (NoSuchKey)", False)],
+    [("cannot be listed: 403", True), ("cannot be written to: 403", False), ("cannot be read in part: 404", False)],
 )
 def test_other_homes_learn_of_an_object_store_that_cannot_be_read(error: str, is_silent: bool) -> None:
     status = lane_pb2.NodeStatusReply(last_disk_error=f"the store {error}", storage_path="s3://films/a")

@@ -78,6 +78,8 @@ class Answers(BaseHTTPRequestHandler):
             return self._answer(404, NO_BUCKET)
         if self.trouble == "no reading" and self.command == "GET":
             return self._answer(403, DENIED)
+        if self.trouble == f"500 for {self._name()}":
+            return self._answer(500)
         content = self.objects.get(self._name())
         if content is None:
             return self._answer(404, f"{XML}<Error><Code>NoSuchKey</Code></Error>".encode())

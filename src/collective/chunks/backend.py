@@ -16,6 +16,7 @@ GONE = "it is gone"  # why a chunk is set aside of which nothing is left
 FILE_GONE = "the file is gone"
 UNREADABLE = "its file cannot be read"  # why one is set aside that may be whole
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
+NOT_READ, PARTLY_READ = "cannot be read", "cannot be read in part"  # the second: it gives other objects
 
 OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
 OnLost = Callable[[bytes, str], None]  # takes a chunk's id, and why it is gone or broken

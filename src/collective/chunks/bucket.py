@@ -26,7 +26,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.chunks.backend import FOLDERS, GONE, NewChunk, OnFound, OnLost
+from collective.chunks.backend import FOLDERS, GONE, NOT_READ, PARTLY_READ, NewChunk, OnFound, OnLost
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
@@ -209,7 +209,7 @@ class Bucket:
             ).local()
             raise self._breaker.refusal.bare()
         if size_bytes != len(self._node.encode()):
-            raise self._client.failure("cannot be read", "something else answers in its place")
+            raise self._client.failure(NOT_READ, "something else answers in its place")
 
     def ensure_ours(self) -> None:
         """Raises: Misconfigured (another node has the bucket now); Unreachable, also while the marker is missing: a
@@ -375,8 +375,15 @@ class Bucket:
                     if self._clock.monotonic() >= until:
                         break
             except (Unreachable, Full) as error:
-                errors.append(error.bare())
+                errors.append(self._narrowed(error))
         return errors
+
+    def _narrowed(self, error: CollectiveError) -> CollectiveError:
+        """A failed read concerns only some objects if the store gives the marker."""
+        with contextlib.suppress(Unreachable):
+            if f" {NOT_READ}: " in error.message and self._node_of(self.marker) == self._node:
+                return Unreachable(error.message.replace(NOT_READ, PARTLY_READ, 1), error.hint).local()
+        return error.bare()
 
     def _resume_writing(self) -> Iterator[None]:
         began = self._clock.monotonic()

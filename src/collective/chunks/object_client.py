@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError, GenericError
 
-from collective.chunks.backend import NOT_DELETED, NOT_WRITTEN
+from collective.chunks.backend import NOT_DELETED, NOT_READ, NOT_WRITTEN
 from collective.core.errors import Unreachable
 
 if TYPE_CHECKING:
@@ -67,13 +67,13 @@ class ObjectClient:
         return None
 
     def get(self, path: str) -> memoryview:
-        with self._asking("cannot be read"):
+        with self._asking(NOT_READ):
             return memoryview(self.objects.get(path).bytes())
 
     def get_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
         """What the store answers, which may be shorter."""
         starts, ends = zip(*ranges, strict=True)
-        with self._asking("cannot be read"):
+        with self._asking(NOT_READ):
             try:
                 parts = self.objects.get_ranges(path, starts=starts, ends=ends, coalesce=0)
                 return [memoryview(part) for part in parts]

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from collective.chunks.backend import refuses_only_changes
+from collective.chunks.backend import PARTLY_READ, refuses_only_changes
 from collective.core.address import FederatedAddress
 from collective.net.data.connection import DataConnection
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -81,8 +81,8 @@ class NodeRecord:
 
     @property
     def is_silent_to_others(self) -> bool:
-        """Whether other homes must not count on its chunks. A missing object concerns one, which is stated as lost."""
-        return self.withholds_chunks or bool(self.store_read_error and "NoSuchKey" not in self.store_read_error)
+        """Whether other homes must not count on its chunks. Single unreadable objects are no reason."""
+        return self.withholds_chunks or bool(self.store_read_error and PARTLY_READ not in self.store_read_error)
 
     @property
     def data_addresses(self) -> list[str]:
