@@ -63,6 +63,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
 def test_a_moved_file_is_whole_in_the_bucket_with_its_lists_of_chunks(
     answers: type[Answers], federation: Federation, tmp_path: Path
 ) -> None:
+    answers.objects[obsolete := "a/pages/0123456789abcd-00000000-01234567"] = b"no page"
     alice = federation.found("alice", storage_path="s3://films/a", prefix=["env"])
     alice.start()
     alice.ok("datastore", "create", "/media", "--replicas", "1")
@@ -75,3 +76,4 @@ def test_a_moved_file_is_whole_in_the_bucket_with_its_lists_of_chunks(
     assert film.read_bytes() == content
     assert alice.stop() == 0
     assert any("pages/" in name for name in answers.objects)
+    assert obsolete in answers.deleted

@@ -6,20 +6,26 @@ import errno
 import os
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from obstore.store import MemoryStore
 from support.catalogs import TestFederation
+from support.s3_mock import Answers, serve_answers
 
 from collective.catalog import Catalog, holdings
-from collective.chunks import page_name
+from collective.chunks import bucket, page_name
 from collective.chunks.object_client import ObjectClient
-from collective.health.component_findings import page_backup_findings
+from collective.core.address import parse_address
+from collective.daemon.object_stores import objects_at
+from collective.health.component_findings import page_backup_findings, separate_bucket_notes
 from collective.transfer.feeds import bucket_pages
 from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.page_backup import MAGIC, PageBackup, read_pages
+from collective.transfer.nodes.record import NodeRecord
+from collective.wire import lane_pb2
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "chunks" / "pages-1"
 
@@ -163,7 +169,7 @@ async def test_format_1_is_read_and_written(alice: Catalog, file: Path) -> None:
 
 
 def in_bucket(alice: Catalog, objects: Mock) -> BucketPages:
-    return BucketPages(alice, lambda: ObjectClient(objects, "s3://films/a"), lambda: True)
+    return BucketPages(alice, lambda: ObjectClient(objects, "s3://films/a"), lambda: True, lambda client: True)
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -211,3 +217,86 @@ async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatc
     objects.reset_mock()
     await in_bucket(alice, objects).tick(0.0)
     assert [call[0] for call in objects.method_calls] == ["list"]
+
+
+@pytest.fixture
+def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
+    monkeypatch.setattr(bucket, "FOLDERS", 1)  # each costs a request
+    yield from serve_answers(monkeypatch)
+
+
+def take_bucket(catalog: Catalog, index: Path) -> BucketPages:
+    client = ObjectClient(objects_at("s3://films/a"), "s3://films/a")
+    bucket.Bucket.open(client.objects, client.url, index, "node-01@alice", b"key", catalog.clock).close()
+    return BucketPages(catalog, lambda: client, lambda: True, lambda client: bucket.is_held_by(index, client))
+
+
+def segments(answers: type[Answers]) -> dict[str, bytes]:
+    return {name: content for name, content in answers.objects.items() if "pages/" in name}
+
+
+async def test_a_replaced_machine_deletes_no_segment(alice: Catalog, answers: type[Answers], tmp_path: Path) -> None:
+    """Its node has not noticed yet, and each machine takes the other's segments for obsolete."""
+    pages = add(alice, 2)
+    await take_bucket(alice, tmp_path / "old").tick(0.0)
+    old, (first,) = take_bucket(alice, tmp_path / "old"), segments(answers)
+    with closing(TestFederation(tmp_path / "elsewhere")) as federation:
+        answers.trouble = "no deleting"
+        await take_bucket(federation.add("alice"), tmp_path / "new").tick(0.0)
+    answers.trouble = ""
+    await old.tick(0.0)
+    del answers.objects[first]  # the successor's request arrives
+    lose_database(alice)
+    await take_bucket(alice, tmp_path / "third").tick(0.0)
+    assert stored(alice) == pages
+
+
+async def test_deleting_the_newest_pages_uploads_few(alice: Catalog, answers: type[Answers], tmp_path: Path) -> None:
+    add(alice, 200)
+    for _ in range(2):
+        await (backup := take_bucket(alice, tmp_path)).tick(0.0)
+    before = segments(answers)
+    alice.database.execute("DELETE FROM pages WHERE rowid > 195")
+    add(alice, 7)
+    await backup.tick(0.0)
+    assert sum(len(content) for name, content in segments(answers).items() if name not in before) < 2000
+    pages = stored(alice)
+    lose_database(alice)
+    await take_bucket(alice, tmp_path).tick(0.0)
+    assert pages.items() <= stored(alice).items()
+
+
+async def test_a_store_that_refuses_deletions_is_not_filled_with_generations(
+    alice: Catalog, answers: type[Answers], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
+    backup, (page,) = take_bucket(alice, tmp_path), add(alice, 1).values()
+    for answers.trouble, now, copies in (("no deleting", 0.0, 2), ("", 3600.0, 1)):
+        for _ in range(8):
+            add(alice, 1)
+            await backup.tick(now)
+        assert (backup.failure, b"".join(segments(answers).values()).count(page)) == (None, copies)
+
+
+async def test_an_unreadable_segment_holds_up_no_other(alice: Catalog, answers: type[Answers], tmp_path: Path) -> None:
+    backup, first = take_bucket(alice, tmp_path), add(alice, 1)
+    await backup.tick(0.0)
+    (name,), pages = segments(answers), add(alice, 1)
+    await backup.tick(0.0)
+    lose_database(alice)
+    backup, answers.trouble = take_bucket(alice, tmp_path), f"500 for {name}"
+    pages |= add(alice, 1)
+    await backup.tick(0.0)
+    assert (stored(alice), backup.is_restored) == (pages, False)
+    assert all(page in b"".join(segments(answers).values()) for page in pages.values())
+    assert name.removeprefix("a/") in backup.failure.message
+    answers.trouble = ""
+    await backup.tick(100.0)
+    assert (stored(alice), backup.is_restored) == (first | pages, True)
+
+
+@pytest.mark.parametrize(("path", "remedies"), [("s3://films/a", ["back up /disk/pages"]), ("/mnt", [])])
+def test_a_note_names_the_file_that_a_further_nodes_bucket_lacks(path: str, remedies: list[str]) -> None:
+    statuses = None, lane_pb2.NodeStatusReply(storage_path=path), lane_pb2.NodeStatusReply(storage_path=path)
+    nodes = [NodeRecord(parse_address("node-02@alice.media.collective"), 0, {}, [], [], status=one) for one in statuses]
+    assert [note.mend for note in separate_bucket_notes(nodes, Path("/disk/pages"))] == remedies

@@ -37,6 +37,7 @@ from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
 from collective.core.sizes import KIB
+from collective.core.whole_files import replace_file, text_or_empty
 
 if TYPE_CHECKING:
     from collective.chunks.object_client import Objects
@@ -51,6 +52,7 @@ FRESH_SECONDS = 600.0  # a drain asks for its copies a minute after it made them
 FRESH_KEPT = 32_768  # objects, of a minute of small chunks: 10 MB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
 HOME_MARKER = "owner/home-"
+MARKER_NOTE = "marker"  # beside the index, which no other process can open: the name of the node's marker
 
 Fetch = Callable[[Sequence[tuple[int, int]]], list[memoryview]]
 Retries = dict[ObjectName, None]  # a queue that threads can add to and remove from
@@ -161,6 +163,8 @@ class Bucket:
         else:
             self.marker = self._index.owner()
             self._check(markers, Misconfigured)
+        with contextlib.suppress(OSError):  # a full disk: the next start tries again
+            replace_file(self.directory / MARKER_NOTE, self.marker.encode(), synced=False)
         if home_marker not in homes:
             with contextlib.suppress(Unreachable):  # the next start tries again
                 self._client.put(home_marker, b"")
@@ -471,6 +475,11 @@ class Bucket:
                     here.add(name.id)
                     found(name.id, name.size_bytes)
         self._unlisted = {name for name, why in known.items() if not why and sizes.get(name) != _object_bytes(name)}
+
+
+def is_held_by(directory: Path, client: ObjectClient) -> bool:
+    """Whether the node whose own folder this is has the bucket's last marker. Blocks. Raises: Unreachable."""
+    return _node_markers(client.sizes("owner"))[-1:] == [text_or_empty(directory / MARKER_NOTE)]
 
 
 def _node_markers(paths: Iterable[str]) -> list[str]:

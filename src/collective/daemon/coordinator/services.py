@@ -123,13 +123,15 @@ def _bucket_pages(context: HomeContext) -> BucketPages | None:
     url, nodes = context.settings.storage_path, context.nodes
     if not context.settings.storage_bytes or not bucket_of(url)[0]:
         return None
-    from collective.chunks.object_client import ObjectClient  # their library is of use to these homes alone
+    from collective.chunks.bucket import is_held_by  # their library is of use to these homes alone
+    from collective.chunks.object_client import ObjectClient
     from collective.daemon.object_stores import objects_at
 
     return BucketPages(
         context.catalog,
         lambda: ObjectClient(objects_at(url), url),
         lambda: any(node.is_bucket and str(node.address) == nodes.embedded.address for node in nodes.all()),
+        lambda client: is_held_by(context.home.path / f"{EMBEDDED_NODE}.bucket", client),
     )
 
 

@@ -13,7 +13,7 @@ import io
 import re
 import secrets
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cache
 from itertools import islice
@@ -52,11 +52,13 @@ class _Generation:
 
 @dataclass
 class BucketPages:
-    """The bucket that `connect` gives is used only while it `is_ours`."""
+    """The bucket that `connect` gives is used only while it `is_ours`. That lags behind a take-over, so
+    `may_delete` asks the store: two machines would delete each other's segments."""
 
     catalog: Catalog
     connect: Callable[[], ObjectClient]
     is_ours: Callable[[], bool]
+    may_delete: Callable[[ObjectClient], bool]
     is_restored: bool = False  # the database has what the bucket had at the start
     failure: CollectiveError | None = None
 
@@ -65,16 +67,19 @@ class BucketPages:
         self._generation = _Generation()
         self._current: set[str] = set()  # paths
         self._obsolete: set[str] = set()
+        self._checkpoints: list[tuple[int, int]] = []  # row and name of some uploaded pages, the newest first
         self._pause = Backoff(1.0, 60.0)
+        self._deletion_pause = Backoff(8.0, 3600.0)
 
     async def tick(self, now: float) -> None:
         """Restore and upload what is missing; `now` in monotonic seconds. May be cancelled at any point."""
         if now < self._pause.until or not self.is_ours():
             return
         try:
-            if not self.is_restored:
-                await self._restore()
+            unread = [] if self.is_restored else await self._restore()
             await self._upload()
+            if unread:
+                raise unread.pop()
         except CollectiveError as error:
             self.catalog.observer.error("pages.backup_failed", reason=error.message)
             self._pause.begin(now)
@@ -82,15 +87,27 @@ class BucketPages:
             return
         self._pause.reset()
         self.failure = None
-        with suppress(Unreachable):  # the next start finds what is left
-            for _ in range(min(DELETIONS_AT_ONCE, len(self._obsolete))):
-                await self._ask(lambda client, path: client.delete(path), self._obsolete.pop())
+        if self._obsolete and self._deletion_pause.is_over(now):
+            try:
+                await self._delete_obsolete()
+            except Unreachable as error:
+                self.catalog.observer.warning("pages.not_deleted", reason=error.message)
+                self._deletion_pause.begin(now)
+
+    async def _delete_obsolete(self) -> None:
+        if not await self._ask(lambda client, _: self.may_delete(client), ""):
+            raise Unreachable("the bucket's last marker is not known as this machine's")
+        for path in [*islice(self._obsolete, DELETIONS_AT_ONCE)]:
+            await self._ask(lambda client, path: client.delete(path), path)
+            self._obsolete.remove(path)
+        self._deletion_pause.reset()
 
     async def _ask(self, request: Callable[[ObjectClient, str], _Answer], path: str) -> _Answer:
         with closing(DiskThreads(1)) as thread:  # a store that hangs must not keep the process from exiting
             return await asyncio.wrap_future(thread.submit(lambda: request(self._client(), path)))
 
-    async def _restore(self) -> None:
+    async def _restore(self) -> list[Unreachable]:
+        """Returns the errors of segments that the store did not give: they hold up neither others nor new pages."""
         meta = self.catalog.reader.database.meta
         recorded = _Generation(*(meta(_META + field.name) or 0 for field in fields(_Generation)))
         sizes = await self._ask(lambda client, path: client.sizes(path), "pages")
@@ -100,28 +117,36 @@ class BucketPages:
         }
         if sum(own.values()) != recorded.checksum:
             recorded, own = _Generation(), {}
+        unread = []
         for path in sorted({one[0] for one in found} - own.keys() - self._obsolete):
-            content = await self._ask(lambda client, path: client.get(path), path)
-            if len(content) != sizes[path]:
-                raise self._client().failure("gives wrong bytes", f"the answer is not as long as {path}")
+            try:
+                content = await self._ask(lambda client, path: client.get(path), path)
+                if len(content) != sizes[path]:
+                    raise self._client().failure("gives wrong bytes", "an answer is not as long as its object")
+            except Unreachable as error:
+                unread.append(Unreachable(f"{path}: {error.message}", error.hint).local())
+                continue
             pages = iter(await asyncio.to_thread(list, pages_in(io.BytesIO(content))))
             while some := dict(islice(pages, PAGES_AT_ONCE)):
                 await self.catalog.change(holdings.put_pages, some)
             self._obsolete.add(path)
         self._obsolete -= own.keys()
-        self._generation, self._current, self.is_restored = recorded, set(own), True
+        self._generation, self._current, self.is_restored = recorded, set(own), not unread
+        return unread
 
     async def _upload(self) -> None:
         """Returns when the generation has all pages that the database had before."""
         while True:
-            state = self._generation
+            state = self._rewound(self._generation)
+            checkpoints = self._pages_up_to(state.row)
             records, row, name = await asyncio.to_thread(self._records_after, state.row)
-            last = self.catalog.reader.database.value("SELECT name FROM pages WHERE rowid = ?", state.row) or b""
-            if not state.id or as_integer(last) != state.name or 0 < state.limit_bytes < state.weight_bytes:
+            # a store that does not delete would only grow by a compaction
+            is_too_heavy = 0 < state.limit_bytes < state.weight_bytes and not self._obsolete
+            if not state.id or not self._has_page(state.row, state.name) or is_too_heavy:
                 self._obsolete |= self._current
                 self._generation, self._current = _Generation(secrets.randbits(56)), set()
                 continue
-            written = set[str]()
+            self._checkpoints, written = checkpoints, set[str]()
             if records:
                 path, state = await self._put(replace(state, row=row, name=as_integer(name)), records)
                 written.add(path)
@@ -134,6 +159,24 @@ class BucketPages:
                 self._obsolete -= written
             if is_done:
                 return
+
+    def _has_page(self, row: int, name: int) -> bool:
+        """While a page is there, SQLite gives no rowid up to its own again."""
+        found = self.catalog.reader.database.value("SELECT name FROM pages WHERE rowid = ?", row)
+        return as_integer(found or b"") == name
+
+    def _rewound(self, state: _Generation) -> _Generation:
+        """At the newest checkpoint that is left, if the last uploaded page was deleted."""
+        for row, name in [(state.row, state.name), *self._checkpoints]:
+            if self._has_page(row, name):
+                return replace(state, row=row, name=name)
+        return state
+
+    def _pages_up_to(self, row: int) -> list[tuple[int, int]]:
+        """At doubling distances, so that no more rows are uploaded again than were deleted."""
+        query = "SELECT rowid, name FROM pages WHERE rowid <= ? ORDER BY rowid DESC LIMIT 1"
+        found = (self.catalog.reader.database.row(query, row + 1 - 2**bit) for bit in range(row.bit_length()))
+        return [(one[0], as_integer(one[1])) for one in found if one]
 
     def _records_after(self, row: int) -> tuple[bytes, int, bytes]:
         """As `next_records`, for a segment."""
