@@ -609,3 +609,12 @@ async def test_a_chunk_on_its_way_to_the_quarantine_does_not_count(home: Home, m
     goes_on.set()
     await moving
     assert not present
+
+
+async def test_a_node_that_is_off_since_the_start_is_drained_and_used_again(home: Home) -> None:
+    home.nodes.awaited = [feed_pb2.NodeCard(address=f"off@{OWN}")]
+    home.drain.begin("off")
+    await home.drain.tick(0.0)
+    assert home.kept[-1] == [f"off@{OWN}"]
+    home.drain.begin("off", undo=True)
+    assert not home.nodes.draining

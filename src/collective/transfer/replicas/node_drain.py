@@ -67,12 +67,13 @@ class NodeDrain:
         """Empty a node from now on, or use it again. May be repeated. Raises: NotFound, Refused (there is no other),
         Full, Misconfigured (it cannot be remembered)."""
         address = f"{name}@{self.own_domain}"
-        if address not in {str(node.address) for node in self.nodes.all()}:
+        known = {node.address for node in self.nodes.locations_to_read()}
+        if address not in known:
             raise NotFound(f"no storage node {name} has registered", "`collective node list` shows them")
         if undo:
             self._keep(self.nodes.draining.keys() - {address})
             self.nodes.draining.pop(address, None)
-        elif not self._others({*self.nodes.draining, address}):
+        elif known <= {*self.nodes.draining, address}:
             hint = "add another one first: collective enroll token --as NAME"
             raise Refused(f"{name} is the only storage node that is left", hint)
         else:
