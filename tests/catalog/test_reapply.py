@@ -15,8 +15,10 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.catalog.retention import release
+from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
+from collective.core.errors import Misconfigured
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -143,7 +145,7 @@ def test_the_versions_of_a_returned_snapshot_are_released(federation: TestFedera
     assert release.release_unnamed(alice.writer, media, [one.version_id for one in layouts]).size_bytes == 18
 
 
-def test_the_search_for_pages_ends_while_an_unknown_feed_is_awaited(federation: TestFederation) -> None:
+def test_the_search_for_pages_ends_although_a_datastore_is_missing(federation: TestFederation) -> None:
     with lost(federation) as alice:
         datastores.create_datastore(alice.writer, b"/photos", 0, 0, {})
     with meanwhile(federation) as alice:
@@ -227,3 +229,39 @@ def test_a_returned_path_hides_nothing(federation: TestFederation, path: bytes, 
     assert tree_of(alice)[b"/private/folder/file"][2] == len(b"content")
     assert any(one.endswith(b"/returned") for one in tree_of(alice))
     assert not federation.catalogs["bob"].reader.store(private.feed_id).readable
+
+
+@pytest.mark.parametrize("first", ["bob", "carol"])
+def test_a_returned_datastore_is_not_signed_on_before_its_entries_are_back(
+    federation: TestFederation, first: str
+) -> None:
+    """Both answer before they return its definition, and carol has more of it than bob."""
+    with lost(federation) as alice:
+        photos = datastores.create_datastore(alice.writer, b"/photos", 0, 0, {}).feed_id
+        datastores.grant(alice.writer, b"/photos", [feed_pb2.READ], "*@*.collective")
+        put(alice, b"/photos/one")
+        federation.exchange("alice", "bob")
+        put(alice, b"/photos/two")
+    alice = federation.restart("alice", None, "bob", "carol")
+    federation.exchange("alice")
+    alice.writer.member_responses.answered |= {BOB, CAROL}
+    federation.exchange("alice")
+    federation.pull_from("alice", first)
+    federation.exchange("alice")
+    with pytest.raises(Misconfigured, match=f"waiting for {BOB}, {CAROL}"):
+        alice.writer.append_store(photos)
+    federation.exchange("alice", first)
+    put(alice, b"/photos/three")
+    federation.exchange("alice", "bob", "carol")
+    for home in federation.catalogs.values():
+        assert all(home.reader.tree.find(b"/photos/" + name) for name in (b"one", b"two", b"three"))
+
+
+def test_an_unknown_datastore_holds_up_neither_the_recovery_nor_later_starts(federation: TestFederation) -> None:
+    with lost(federation) as alice:
+        datastores.create_datastore(alice.writer, b"/photos", 0, 0, {})
+    federation.exchange("alice", "bob")
+    assert not federation.catalogs["alice"].writer.unverified_feeds()
+    writer = federation.restart("alice").writer
+    assert not writer.unverified_feeds()
+    assert any(CAROL in reason for reason in deletion_waits_for(writer))

@@ -187,31 +187,17 @@ def test_an_epoch_based_on_an_old_backup_reaches_everybody(street: Street) -> No
             assert one.catalog.reader.tree.find(b"/bob/" + name) is not None, f"{one.label} lost {name.decode()}"
 
 
-def test_a_feed_that_nobody_was_told_of_is_given_up_when_all_have_answered(street: Street) -> None:
-    """dave made a DataStore while he was alone, lost his database, and went on without erin: once she is met again,
-    nothing is in recovery mode any more. A seed of the stories showed that she was never asked.
-    """
-    dave, erin = named(street, "dave"), named(street, "erin")
+def test_a_feed_that_nobody_was_told_of_is_given_up_once(street: Street) -> None:
+    """dave made a DataStore while he was alone, and lost his database."""
+    dave = named(street, "dave")
     street.run(5)
-    others = [domain for domain in street.homes if domain != dave.domain]
-    street.network.block([dave.domain], others)
+    street.network.block([dave.domain], [domain for domain in street.homes if domain != dave.domain])
     datastores.create_datastore(dave.catalog.writer, b"/alone", 1, 2, {})
-    (lost,) = [store.feed_id for store in dave.catalog.reader.datastores() if store.path == b"/alone"]
     street.run(1)
     dave.set_back(None)
     street.network.heal()
-    street.network.block([erin.domain], [dave.domain])
-    dave.start(erin.domain)
-    street.run_until(
-        lambda: (
-            ""
-            if set(dave.catalog.writer.unverified_feeds()) == {lost}
-            else f"in doubt: {dave.catalog.writer.unverified_feeds()}"
-        ),
-        60,
-    )
-    street.network.heal()
-    street.run_until(lambda: "still in doubt" if dave.catalog.writer.unverified_feeds() else "", 30)
+    dave.start()
+    street.run_until(lambda: "still in doubt" if dave.catalog.writer.unverified_feeds() else "", 60)
     assert dave.witness.counts["catalog.feed_lost"] == 1
 
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from collective.catalog.database.connection import Database
 from collective.catalog.feeds.contacts import known_contacts, never_connected
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
+from collective.catalog.state.datastore_claims import is_given_up
 from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
@@ -52,6 +53,7 @@ class Responses:
         self.present_heads: Callable[[], Mapping[str, Mapping[bytes, tuple[int, int]]]] = dict
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
+        self.returned: set[bytes] = set()  # store feeds whose definitions came back before their entries
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
     @property
@@ -98,7 +100,7 @@ def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> boo
         here = writer.reader.head(feed_id)
         ahead = (kept.epoch_number, kept.seq) > (here.epoch_number, here.seq)
         other = (kept.epoch_number, kept.seq) == (here.epoch_number, here.seq) and kept.hash != here.hash
-        if feed_id in writer.member_responses.lost or not (ahead or other):
+        if feed_id in writer.member_responses.lost or not (ahead or other) or is_given_up(writer.database, feed_id):
             return False
         if feed_id not in writer.unverified_feeds():
             writer.observer.warning("catalog.doubt", feed=feed_id.hex(), here=here.seq, kept=kept.seq)
@@ -116,6 +118,14 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
         note_change(writer.database)
 
 
+def note_returned_datastore(writer: FeedWriter, feed_id: bytes) -> None:
+    """A lost definition is signed again: its feed is recovered like the others, unless it is here."""
+    if writer.reader.feed(feed_id) is None:
+        writer.member_responses.lost.discard(feed_id)
+        writer.member_responses.returned.add(feed_id)
+        writer.mark_unverified(feed_id, BEHIND)
+
+
 def is_returning(database: Path) -> bool:
     """Whether a home's database was lost, and the other members have not sent everything yet: until then the library
     looks as if most of it had been deleted. Raises as `open_for_reading`."""
@@ -131,15 +141,20 @@ def note_answer(writer: FeedWriter, domain: str) -> bool:
 
 
 def awaited(writer: FeedWriter) -> list[str]:
-    """Members that have not reported yet what they have of the unverified feeds, and were not excused."""
+    """Members that have not reported yet what they have of the unverified feeds, and were not excused.
+
+    No member is excused while a returned DataStore has no entry here: an epoch without a base would supersede all
+    that they have of it, and a snapshot cannot be returned.
+    """
     if not writer.unverified_feeds():
         return []
+    if any(writer.reader.feed(feed_id) is None for feed_id in tuple(writer.member_responses.returned)):
+        return not_responded(writer)
     return sorted(_others(writer) - writer.member_responses.answered - excused(writer))
 
 
 def not_responded(writer: FeedWriter) -> list[str]:
-    """Members that have not reported yet, including the excused: a feed that no member reported is given up when all
-    have."""
+    """Members that have not reported yet, including the excused."""
     return sorted(_others(writer) - writer.member_responses.answered)
 
 

@@ -14,7 +14,6 @@ def note_lost_entries(writer: FeedWriter, feed_id: bytes) -> None:
     """Compare a recovered feed with its kept head, before a new epoch replaces that. Inside a change."""
     head, kept = writer.reader.head(feed_id), writer.heads_kept.newest(feed_id)
     if feed_id != writer.root_feed_id and kept and (kept.epoch_number, kept.seq) > (head.epoch_number, head.seq):
-        # a feed that is lost altogether is found again at every start
         key = f"lost_entry {feed_id.hex()} {kept.SerializeToString().hex()}"
         writer.database.execute("INSERT OR IGNORE INTO meta VALUES (?, ?)", key, int(writer.clock.wall()))
 
@@ -25,6 +24,6 @@ def feeds_with_lost_entries(reader: Reader, since: float) -> Iterator[bytes]:
         feed_id, position = map(bytes.fromhex, key.split()[1:])
         kept = feed_pb2.Position.FromString(position)
         if has_place(reader, feed_id, kept.epoch_id, kept.seq):
-            continue  # a feed that was given up has no new epoch, so its entries return to the chain
+            continue  # the entries of a feed that was given up return to the chain
         if not reader.database.has("SELECT 1 FROM abandoned WHERE feed_id = ? AND hash = ?", feed_id, kept.hash):
             yield feed_id

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.contacts import begin_contacts
-from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, excused, lists_no_others, not_responded
+from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, lists_no_others, not_responded
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.recovery.late_answers import note_unanswered
+from collective.catalog.recovery.late_answers import note_unanswered, unanswered
 from collective.catalog.recovery.lost_entries import note_lost_entries
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.returned_rights import note_returned_rights
@@ -40,12 +40,12 @@ def open_epochs(writer: FeedWriter) -> bool:
                 note_lost_entries(writer, feed_id)
             open_epoch(writer, feed_id)
         note_unanswered(writer, not_responded(writer))
-        if not excused(writer) - writer.member_responses.answered:
-            for feed_id in set(writer.unverified_feeds()) - set(own):
-                # all members answered and none knows what it was: it never left this home
-                writer.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
-                writer.member_responses.lost.add(feed_id)
-                note_lost_entries(writer, feed_id)
+        for feed_id in set(writer.unverified_feeds()) - set(own):
+            # nothing is signed on it without its definition, whose return makes it unverified again
+            writer.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
+            writer.member_responses.lost.add(feed_id)
+            note_lost_entries(writer, feed_id)
+            if not unanswered(writer):
                 writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():
         writer.heads_kept.settle()

@@ -20,6 +20,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entry
+from collective.catalog.feeds.rollback_check import note_returned_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
@@ -75,6 +76,8 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
         unsaid = [operation for operation in body.operations if operation.WhichOneof("change") not in _SAID_ANEW]
         if operations := list(_not_outdated(writer, kind, entry, unsaid)):
             writer.append_member(list(without_losses(writer, operations)))
+            for feed_id in {one.datastore.feed_id for one in operations if one.HasField("datastore")}:
+                note_returned_datastore(writer, feed_id)
         return True
     return _replay_store(writer, entry, body, now)
 

@@ -59,8 +59,14 @@ def _is_proven(database: Database, domain: str, definition: feed_pb2.DataStoreDe
 
 
 def _is_missed_here(database: Database, feed_id: bytes) -> bool:
-    """Whether this home wrote the feed, by the heads it kept, and waits to have its entries back."""
-    return database.has("SELECT 1 FROM doubts WHERE feed_id = ?", feed_id)
+    """Whether this home wrote the feed, by the heads it kept, and lacks its entries."""
+    return database.has("SELECT 1 FROM doubts WHERE feed_id = ?", feed_id) or is_given_up(database, feed_id)
+
+
+def is_given_up(database: Database, feed_id: bytes) -> bool:
+    """Whether a recovery ended without this own DataStore (`recovery/lost_entries`), and it has not returned since."""
+    query = "SELECT 1 FROM meta WHERE key GLOB ? AND NOT EXISTS (SELECT 1 FROM datastores WHERE feed_id = ?)"
+    return database.has(query, f"lost_entry {feed_id.hex()} *", feed_id)
 
 
 def _forget(database: Database, feed_id: bytes) -> None:
