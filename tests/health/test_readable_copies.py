@@ -91,6 +91,15 @@ def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) 
     assert (finding.severity, finding.message) == ("error", message)
 
 
+def test_an_absent_home_is_not_said_to_have_a_lost_file(alice: Catalog) -> None:
+    store_id = store_of(alice).feed_id
+    (version,) = put_versions(alice, store_id, 1, [ALICE])
+    holdings.lose(alice.writer, [(store_id, version)])
+    *_, finding = copy_findings(counted(alice, [ANSWERS], bob=State.DEAD, carol=State.ALIVE), {}, 3, set())
+    assert finding.message == "/media: 1 file cannot be read now"
+    assert finding.mend.startswith("no home is known to hold 1 of them")
+
+
 def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     """With one of two silent nobody knows which files are left: none is called unreadable, none has its copies."""
     one_of_two = counted(alice, [ANSWERS, SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)

@@ -74,6 +74,7 @@ class StoreSafety:
     below_target: int  # files with fewer copies than asked for
     below_target_now: int | None  # the same at homes that answer now; None when it is not known: no home answers
     unreadable_now: int | None  # files without a copy there
+    without_holder: int  # files that no member states, whether it answers or not
     away: tuple[str, ...]  # members that hold some and do not answer, or have a node that does not
     files_by_copies: Mapping[int, int]  # without the copies at members that left, or were silent for long
     copies_by_member: Mapping[str, int]  # versions, old ones included
@@ -155,6 +156,7 @@ def assess(
         below_target=below,
         below_target_now=below_now,
         unreadable_now=unreadable,
+        without_holder=counts.versions_with_fewer(1, reader.active_domains()),
         away=away,
         files_by_copies=counts.files_by_copies(heard_lately),
         copies_by_member=held,
@@ -233,7 +235,13 @@ def copy_findings(
     waited_for = {domain: f"each storage node of {domain}" for domain in safety.silent_nodes}
     waited_for[store.owner] = "each storage node of this home"
     silent = [waited_for.get(domain, domain) for domain in safety.away]
-    if safety.away and safety.unreadable_now:
+    if safety.away and safety.unreadable_now and safety.without_holder:
+        what = f"{path}: {format_count(safety.unreadable_now, 'file')} cannot be read now"
+        mend = (
+            f"no home is known to hold {safety.without_holder} of them; look again when {' or '.join(silent)} answers"
+        )
+        yield Finding("error", what, mend, "unreadable", path)
+    elif safety.away and safety.unreadable_now:
         waiting = f"{format_count(safety.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
         mend = "what lies there alone is not lost: start that machine, or wait for it"
         yield Finding("error", f"{path}: {waiting}", mend, "unreadable", path)
