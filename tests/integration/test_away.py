@@ -75,6 +75,8 @@ def test_a_member_away_for_a_year(federation: Federation, tmp_path: Path) -> Non
     assert "new-3" not in names(carol, lent)
     assert carol.run("get", f"{lent}/new-3", tmp_path / "none").code == 1
 
+    for host in (bob, dave):  # they keep the entries for half a minute longer than alice, and would send them
+        host.stop()
     alice.ok("datastore", "grant", lent, "read", "carol@media.collective")
     everything = {"before", *(f"new-{number}" for number in range(22))}
     wait_for(lambda: names(carol, lent) == everything, "carol to list what is lent to her again")
