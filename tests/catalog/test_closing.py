@@ -43,6 +43,7 @@ def path(tmp_path):
     return tmp_path / "catalog.db"
 
 
+@pytest.mark.long
 def test_closing_beside_queries_does_not_crash(path):
     ran = subprocess.run([sys.executable, "-c", ASK_AND_CLOSE, path], capture_output=True, timeout=100, check=False)
     assert (ran.returncode, ran.stderr) == (0, b"")

@@ -45,6 +45,7 @@ def run_writer(directory: Path, first: int, count: int, *, few_files: int, prefi
     return [line.split() for line in done.stdout.splitlines()]
 
 
+@pytest.mark.long
 async def test_what_was_acknowledged_before_kill_9_is_there_and_whole(tmp_path: Path, make_chunk: MakeChunk) -> None:
     """The same disk is killed under a writer at random moments; each opening needs no repair."""
     moments = random.Random(20)

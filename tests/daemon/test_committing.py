@@ -318,6 +318,7 @@ async def test_a_holder_that_does_not_answer_is_cut_off(
     await until(lambda: first.session > session)
 
 
+@pytest.mark.long
 async def test_a_restart_is_another_session(coordinator: Coordinator) -> None:
     """While the coordinator is away calls fail; afterwards the leases of before are void."""
     await coordinator.start()

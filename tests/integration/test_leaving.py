@@ -78,6 +78,7 @@ def test_the_root_holder_is_told_what_only_it_can_do(federation: Federation) -> 
     assert "no member can be admitted" in alice.run("federation", "leave").out
 
 
+@pytest.mark.long
 def test_the_local_proxies_of_a_removed_member_are_closed(federation: Federation) -> None:
     alice = federation.found(storage="")
     federation.join("bob")

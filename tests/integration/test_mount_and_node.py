@@ -290,6 +290,7 @@ def test_backups_wait_for_a_second_home(federation: Federation, tmp_path: Path) 
     )
 
 
+@pytest.mark.long
 def test_a_broken_get_goes_on(federation: Federation, tmp_path: Path) -> None:
     """What an interrupted fetch left is not fetched again, up to the zeros that a power cut has left in it."""
     alice = federation.found("alice")

@@ -105,6 +105,7 @@ def test_sqlite(folder: Path, journal: str) -> None:
 
 
 @pytest.mark.timeout(110)
+@pytest.mark.long
 def test_git(folder: Path, tmp_path: Path) -> None:
     """Clone, commit, gc and fsck."""
     origin = tmp_path / "origin"

@@ -151,6 +151,7 @@ def test_mounts_of_two_homes_never_both_create_one_name(federation: Federation, 
 
 @pytest.mark.timeout(110)
 @pytest.mark.parametrize("size", [pytest.param(20, marks=pytest.mark.long), 4096])
+@pytest.mark.long
 def test_two_mounts_append_to_one_file(alice: Home, tmp_path: Path, size: int) -> None:
     """Both at once, each time opened anew or kept open: every record is there, whole, also those that fill a page."""
     tops = mounted(alice, tmp_path / "one"), mounted(alice, tmp_path / "two")

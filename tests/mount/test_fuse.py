@@ -582,6 +582,7 @@ async def test_sigterm_unmounts_and_uvloop_serves(need_fuse: None, tmp_path: Pat
         assert find_mount(tmp_path) is None
 
 
+@pytest.mark.long
 async def test_readers_of_what_is_away_hold_up_no_other_and_can_be_killed(
     mounted: Mounted, names: MemoryNames, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -621,6 +622,7 @@ async def test_readers_of_what_is_away_hold_up_no_other_and_can_be_killed(
         assert outputs <= sums
 
 
+@pytest.mark.long
 async def test_readers_of_a_silent_home_hold_up_no_other(
     mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -192,6 +192,7 @@ async def test_a_time_that_was_set_survives_the_content(world: World) -> None:
 # ---------------------------------------------------------------- flushes
 
 
+@pytest.mark.long
 async def test_a_large_file_goes_while_it_is_written(world: World) -> None:
     """Nothing waits for the close: whole chunks go before, each once, provisionally; the close makes it final."""
     async with mounted(world) as mount:

@@ -401,6 +401,7 @@ async def test_a_caller_that_takes_nothing_is_cut(park, raw, recorder):
     assert (await recorder.seen("lane.stalled"))["backlog_bytes"] > 0
 
 
+@pytest.mark.long
 async def test_large_answers_take_memory_only_while_there_is_room(park, raw):
     """Sixty-four large questions at once, and nothing taken: a few answers exist, and all come when they are taken."""
     made = []

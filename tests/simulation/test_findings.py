@@ -206,6 +206,7 @@ def hand_over(life: Life, victim: Home, feed: bytes, head: Position, entries: li
     assert [victim.catalog.receiver.receive(raw) for raw in entries] == [True]
 
 
+@pytest.mark.long
 def test_a_forked_feed_is_not_pulled_for_ever(street: Street, monkeypatch: pytest.MonkeyPatch) -> None:
     """dave signs two histories; whoever saw both keeps the evidence, and lets nobody send the rest again and again."""
     dave, bob = named(street, "dave"), named(street, "bob")

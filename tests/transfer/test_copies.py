@@ -359,6 +359,7 @@ async def test_what_versions_share_counts_once_against_a_pledge(world: World, mo
     assert [version for _, version, _ in copies_to_send(alice)] == [other]
 
 
+@pytest.mark.long
 async def test_an_edited_image_that_failed_once_is_not_offered_whole_for_ever(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

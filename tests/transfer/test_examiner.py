@@ -144,6 +144,7 @@ async def test_many_new_copies_cost_few_questions_while_all_are_shown(world: Wor
 
 
 @pytest.mark.parametrize("is_honest", [True, False])
+@pytest.mark.long
 async def test_a_home_that_lost_its_files_is_found_out_within_a_day(world: World, is_honest: bool) -> None:
     """It goes on stating all of them, or all but those that it was asked for. They are made at another home, and count
     again when they are back."""

@@ -173,6 +173,7 @@ def in_bucket(alice: Catalog, objects: Mock) -> BucketPages:
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.long
 async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
     alice: Catalog, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -772,6 +772,7 @@ async def test_a_file_that_no_home_has_room_for_keeps_no_other_from_leaving(
     assert not leaving.stuck
 
 
+@pytest.mark.long
 async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world: World) -> None:
     versions = put_versions(world.alice, world.store, 1500, [ALICE, BOB])
     holdings.lose(world.alice.writer, [(world.store, version) for version in versions])
@@ -786,6 +787,7 @@ async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world
     assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
+@pytest.mark.long
 async def test_a_holder_that_is_back_ends_the_rest_although_another_stays_away(world: World) -> None:
     """Its files come late in the pass."""
     at_bob = put_versions(world.alice, world.store, 1100, [ALICE, BOB])
