@@ -21,7 +21,7 @@ from collective.catalog.late_files import adopt_late_files, late_folder_name
 from collective.catalog.purge import awaited_adopter, purge
 from collective.catalog.rights import revoke
 from collective.core.errors import Conflict
-from collective.health.rollback_status import late_file_findings
+from collective.health.orphaned_datastores import late_file_findings
 from collective.transfer.api.control import ControlService
 from collective.wire import control_pb2
 

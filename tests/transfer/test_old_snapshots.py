@@ -23,7 +23,7 @@ from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.chunks import encrypt_key_page, page_name
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Conflict, Misconfigured, NotFound, Unreachable
-from collective.health.rollback_status import missing_snapshot_findings
+from collective.health.orphaned_datastores import missing_snapshot_findings
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.transfer.feeds.sync import EntryTaker

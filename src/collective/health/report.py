@@ -36,11 +36,10 @@ from collective.health.finding import CHECKING, Finding, verdict
 from collective.health.history import HealthHistory
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.member_findings import access_findings, authority_findings
+from collective.health.orphaned_datastores import late_file_findings, missing_snapshot_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.rollback_status import (
-    late_file_findings,
     lost_changes_findings,
-    missing_snapshot_findings,
     returned_rights_findings,
     unverified_document,
     unverified_findings,

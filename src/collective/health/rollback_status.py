@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from shlex import quote
 from typing import Any
 
 from collective.catalog.feeds import rollback_check
-from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.late_files import own_outdated_adoption
-from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import pages_wanted
 from collective.catalog.recovery.returned_rights import rights_returned_at
-from collective.core.address import member_identity
 from collective.health.finding import Finding
 
 SHOWN_SECONDS = 7 * 86_400
@@ -67,36 +62,6 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
             "forked-history",
             _feed_in_words(writer, feed_id),
         )
-
-
-def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
-    """Removed members' DataStores that are outdated or empty here."""
-    removed = reader.removed_members()
-    for store in reader.datastores():
-        if store.owner in removed and not store.is_deleted and lacks_snapshot(reader, store.feed_id):
-            name = f"{store.path.decode(errors='replace')}@{store.owner}"
-            yield Finding(
-                "warning",
-                f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",
-                "start the homes that have copies, or run `collective datastore adopt` at a home that shows all its"
-                " files; `collective federation purge` gives it up here",
-                "datastore-incomplete",
-                name,
-            )
-
-
-def late_file_findings(writer: FeedWriter) -> Iterator[Finding]:
-    """Own adoptions that were made before the old owner's last entries had arrived."""
-    for old in writer.reader.datastores():
-        if old.is_orphaned and (new := own_outdated_adoption(writer, old)):
-            path, address = path_text(new.path), f"{path_text(old.path)}@{old.owner}"
-            yield Finding(
-                "warning",
-                f"{path} lacks changes by {member_identity(old.owner)} that arrived after you adopted it",
-                f"collective datastore adopt {quote(address)} puts their files into a new folder there",
-                "late-files",
-                path,
-            )
 
 
 def lost_changes_findings(reader: Reader, now: float) -> Iterator[Finding]:

@@ -1,0 +1,44 @@
+"""The part of the report about removed members' DataStores that are incomplete here, or were when adopted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from shlex import quote
+
+from collective.catalog.feeds.missing_snapshots import lacks_snapshot
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.late_files import own_outdated_adoption
+from collective.catalog.models import path_text
+from collective.catalog.queries.reader import Reader
+from collective.core.address import member_identity
+from collective.health.finding import Finding
+
+
+def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
+    """Removed members' DataStores that are outdated or empty here."""
+    removed = reader.removed_members()
+    for store in reader.datastores():
+        if store.owner in removed and not store.is_deleted and lacks_snapshot(reader, store.feed_id):
+            name = f"{store.path.decode(errors='replace')}@{store.owner}"
+            yield Finding(
+                "warning",
+                f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",
+                "start the homes that have copies, or run `collective datastore adopt` at a home that shows all its"
+                " files; `collective federation purge` gives it up here",
+                "datastore-incomplete",
+                name,
+            )
+
+
+def late_file_findings(writer: FeedWriter) -> Iterator[Finding]:
+    """Own adoptions that were made before the old owner's last entries had arrived."""
+    for old in writer.reader.datastores():
+        if old.is_orphaned and (new := own_outdated_adoption(writer, old)):
+            path, address = path_text(new.path), f"{path_text(old.path)}@{old.owner}"
+            yield Finding(
+                "warning",
+                f"{path} lacks changes by {member_identity(old.owner)} that arrived after you adopted it",
+                f"collective datastore adopt {quote(address)} puts their files into a new folder there",
+                "late-files",
+                path,
+            )
