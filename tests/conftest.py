@@ -14,6 +14,10 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
+from support import signatures
+
+from collective.catalog.feeds import applier
+from collective.daemon.runtime import raise_memory_thresholds
 
 TOP = Path(__file__).resolve().parent.parent
 DATABASE = "catalog.db"
@@ -56,9 +60,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
+def pytest_runtest_setup() -> None:
+    signatures.verified.clear()
+
+
+applier.verify_signature = signatures.verify_once
 sys.addaudithook(_refuse_open_database)
 # As `collective.daemon.runtime.run` leaves a process, so that no test depends on whether a command ran before it.
 gc.set_threshold(100_000)
+raise_memory_thresholds()
 with contextlib.suppress(OSError, ValueError):  # some containers refuse
     _, most_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_descriptors, most_descriptors))

@@ -30,11 +30,11 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long  # bin/collective makes its own environment first
 @pytest.mark.timeout(SECONDS * 2)
 class TestPlanTask2:
     """Federation CA generator."""
 
-    @pytest.mark.long
     def test_the_plans_lines(self, folder: Path) -> None:
         """They end in `alice-cert.crt: OK`."""
         for line in (

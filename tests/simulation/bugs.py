@@ -179,7 +179,7 @@ def _numbers_need_no_lease(patch: pytest.MonkeyPatch) -> None:
 
 
 def _signatures_are_not_verified(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("simulation.chance.verify_signature", lambda entry, key: None)
+    patch.setattr("support.signatures.verify_signature", lambda entry, key: None)
 
 
 def _pushed_entries_get_lost(patch: pytest.MonkeyPatch) -> None:

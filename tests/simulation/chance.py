@@ -7,21 +7,11 @@ from collections.abc import Iterator
 from random import Random
 from unittest import mock
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-
-from collective.catalog.entries.entry import ParsedEntry, verify_signature
+from support import signatures
 
 __all__ = ["seeded"]
-
-_verified: set[tuple[bytes, bytes]] = set()
-
-
-def _verify_once(entry: ParsedEntry, key: Ed25519PublicKey) -> None:
-    """Everybody verifies everything; in one process the second time is the first."""
-    if (entry.raw, key.public_bytes_raw()) not in _verified:
-        verify_signature(entry, key)
-        _verified.add((entry.raw, key.public_bytes_raw()))
 
 
 @contextlib.contextmanager
@@ -36,11 +26,11 @@ def seeded(seed: int) -> Iterator[None]:
         return X25519PrivateKey.from_private_bytes(random.randbytes(32))
 
     with (
-        mock.patch("collective.catalog.feeds.applier.verify_signature", _verify_once),
+        mock.patch("collective.catalog.feeds.applier.verify_signature", signatures.verify_once),
         mock.patch("os.urandom", random.randbytes),
         mock.patch("collective.identity.authority.generate_signing_key", signing_key),
         mock.patch("support.catalogs.generate_signing_key", signing_key),
         mock.patch("support.catalogs.generate_wrapping_key", wrapping_key),
     ):
-        _verified.clear()
+        signatures.verified.clear()
         yield

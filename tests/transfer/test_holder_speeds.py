@@ -9,6 +9,7 @@ from itertools import count
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.memory import tmp_path as tmp_path
 from support.nodes import World, copy
 
 from collective.core.errors import Unreachable

@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.memory import tmp_path as tmp_path
 from support.nodes import CLOCK, Parts, RunningNode
 
 from collective.chunks import derive_chunk_key, encrypt_chunk

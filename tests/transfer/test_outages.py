@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.clocks import ManualClock
+from support.memory import tmp_path as tmp_path
 from support.nodes import CHUNK, CLOCK, Parts, World
 
 from collective.chunks import DiskReader

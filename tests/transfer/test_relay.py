@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import NoReturn
 
 import pytest
+from support.memory import tmp_path as tmp_path
 from support.nodes import CHUNK, CLOCK, Connection, Parts, RunningNode, World
 
 from collective.chunks import DiskReader
