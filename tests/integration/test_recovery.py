@@ -11,7 +11,7 @@ import pytest
 from support.homes import Federation, Home, Outcome, chunks_of, wait_for
 from support.terminals import recovery_words_from
 
-from collective.transfer.feeds.page_backup import read_pages
+from collective.transfer.feeds.page_stores import read_pages
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
 

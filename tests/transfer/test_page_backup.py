@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -21,9 +21,9 @@ from collective.chunks.object_client import ObjectClient
 from collective.core.address import parse_address
 from collective.daemon.object_stores import objects_at
 from collective.health.component_findings import page_backup_findings, separate_bucket_notes
-from collective.transfer.feeds import bucket_pages
-from collective.transfer.feeds.bucket_pages import BucketPages
-from collective.transfer.feeds.page_backup import MAGIC, PageBackup, read_pages
+from collective.transfer.feeds import page_stores
+from collective.transfer.feeds.page_backup import PageBackup
+from collective.transfer.feeds.page_stores import MAGIC, PageBucket, PageFile, read_pages
 from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
@@ -45,7 +45,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def started(alice: Catalog, file: Path) -> PageBackup:
-    return PageBackup(alice, file, file.with_name("marker").exists)
+    return PageBackup(alice, PageFile(file), file.with_name("marker").exists)
 
 
 def add(alice: Catalog, count: int, size_bytes: int = 100) -> dict[bytes, bytes]:
@@ -60,16 +60,16 @@ def stored(alice: Catalog) -> dict[bytes, bytes]:
 
 def lose_database(alice: Catalog) -> None:
     alice.database.execute("DELETE FROM pages")
-    alice.database.execute("DELETE FROM meta WHERE key LIKE 'page_backup_%' OR key LIKE 'bucket_pages_%'")
+    alice.database.execute("DELETE FROM meta WHERE key LIKE '%page_%'")
 
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_the_file_has_every_page_whatever_is_added_and_deleted(alice: Catalog, file: Path, seed: int) -> None:
-    """SQLite gives the rowids of the newest pages again. Deleted pages never come back by a restart."""
+    """Deleted pages never come back by a restart."""
     dice, backup, wanted = random.Random(seed), started(alice, file), {}
     for _ in range(25):
         for name in list(wanted)[-dice.randrange(1, 4) :] if dice.random() < 0.4 else ():
-            alice.database.execute("DELETE FROM pages WHERE name = ?", name)
+            holdings.delete_pages(alice.writer, [name])
             del wanted[name]
         wanted |= add(alice, dice.randrange(4))
         if dice.random() < 0.3:
@@ -98,8 +98,8 @@ async def test_a_new_database_gets_the_pages_also_from_a_disk_that_is_mounted_la
 async def test_an_older_database_gets_the_pages_of_another_file_as_long_as_its_own(alice: Catalog, file: Path) -> None:
     old = add(alice, 2)
     await started(alice, file).tick(0.0)
-    recorded = alice.database.rows("SELECT key, value FROM meta WHERE key LIKE 'page_backup_%'")
-    alice.database.execute("DELETE FROM pages")
+    recorded = alice.database.rows("SELECT key, value FROM meta WHERE key LIKE '%page_%'")
+    holdings.delete_pages(alice.writer, old)
     new = add(alice, 2)
     await started(alice, file).tick(0.0)
     lose_database(alice)
@@ -115,7 +115,7 @@ async def test_deleted_pages_leave_the_file(alice: Catalog, file: Path) -> None:
         before = stored(alice)
         add(alice, 20, 16_000)
         await backup.tick(0.0)
-        alice.database.execute_many("DELETE FROM pages WHERE name = ?", [(name,) for name in before])
+        holdings.delete_pages(alice.writer, before)
         assert file.stat().st_size < 2.5 * 2**20
 
 
@@ -168,23 +168,84 @@ async def test_format_1_is_read_and_written(alice: Catalog, file: Path) -> None:
     assert written.replace(written[len(MAGIC) :][:7], b"file id") == golden
 
 
-def in_bucket(alice: Catalog, objects: Mock) -> BucketPages:
-    return BucketPages(alice, lambda: ObjectClient(objects, "s3://films/a"), lambda: True, lambda client: True)
+def in_bucket(alice: Catalog, objects: Mock) -> PageBackup:
+    client = ObjectClient(objects, "s3://films/a")
+    return PageBackup(alice, PageBucket(client.url, lambda: client, lambda client: True), lambda: True)
 
 
-@pytest.mark.parametrize("seed", range(2))
+def copy_database(alice: Catalog) -> tuple[list, list]:
+    rows = alice.database.rows
+    return rows("SELECT rowid, name, page FROM pages"), rows("SELECT key, value FROM meta WHERE key LIKE '%page_%'")
+
+
+def restore_database(alice: Catalog, pages: list, recorded: list) -> None:
+    lose_database(alice)
+    alice.database.execute_many("INSERT INTO pages (rowid, name, page) VALUES (?, ?, ?)", pages)
+    alice.database.execute_many("INSERT INTO meta VALUES (?, ?)", recorded)
+
+
+@pytest.fixture(params=["file", "bucket"])
+def start(request: pytest.FixtureRequest, alice: Catalog, file: Path) -> Callable[[], PageBackup]:
+    objects = Mock(wraps=MemoryStore())
+    return lambda: started(alice, file) if request.param == "file" else in_bucket(alice, objects)
+
+
+@pytest.mark.parametrize("added", [0, 1])
+async def test_a_database_gets_back_a_deleted_page_that_another_one_used_since(
+    alice: Catalog, start: Callable[[], PageBackup], added: int
+) -> None:
+    pages = add(alice, 2)
+    await start().tick(0.0)
+    keeping = copy_database(alice)
+    holdings.delete_pages(alice.writer, list(pages)[:1])
+    deleting = copy_database(alice)
+    restore_database(alice, *keeping)
+    pages |= add(alice, added)
+    await start().tick(0.0)
+    restore_database(alice, *deleting)
+    await start().tick(0.0)
+    assert stored(alice) == pages
+
+
+async def test_a_last_page_that_is_deleted_and_stored_again_hides_no_new_one(
+    alice: Catalog, start: Callable[[], PageBackup]
+) -> None:
+    backup, first, last = start(), add(alice, 1), add(alice, 1)
+    await backup.tick(0.0)
+    holdings.delete_pages(alice.writer, first | last)
+    (new,) = add(alice, 1)
+    holdings.put_pages(alice.writer, last)
+    await backup.tick(0.0)
+    lose_database(alice)
+    await start().tick(0.0)
+    assert new in stored(alice)
+
+
+async def test_a_disk_without_room_for_two_files_gets_new_pages(
+    alice: Catalog, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await started(alice, file).tick(0.0)
+    monkeypatch.setattr(page_stores, "replacing_file", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    backup = started(alice, file)
+    for now in (0.0, 1.0):
+        add(alice, 1)
+        await backup.tick(now)
+    assert (dict(read_pages(file)), backup.failure, full.call_count) == (stored(alice), None, 1)
+
+
+@pytest.mark.parametrize("seed", [0, 1, 30])
 @pytest.mark.long
 async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
     alice: Catalog, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
-    monkeypatch.setattr(bucket_pages, "SEGMENT_BYTES", 200)
+    monkeypatch.setattr(PageBucket, "slack_bytes", 1)
+    monkeypatch.setattr(page_stores, "SEGMENT_BYTES", 200)
     monkeypatch.setattr("collective.transfer.feeds.page_backup.PAGES_AT_ONCE", 2)
-    dice, objects, database = random.Random(seed), Mock(wraps=MemoryStore()), alice.database
+    dice, objects = random.Random(seed), Mock(wraps=MemoryStore())
     backup, safe, copies = in_bucket(alice, objects), {}, [([], [])]
     for step in range(40):
         if dice.random() < 0.2 and (names := list(stored(alice))):
-            database.execute("DELETE FROM pages WHERE name = ?", names[-1])
+            holdings.delete_pages(alice.writer, names[-1:])
             safe.pop(names[-1], None)
         add(alice, dice.randrange(3))
         failing = getattr(objects, dice.choice(["put", "head", "get", "list", "delete"]))
@@ -194,19 +255,15 @@ async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
         if backup.failure is None:
             assert safe.items() <= stored(alice).items()
             safe = stored(alice)
-        recorded = database.rows("SELECT key, value FROM meta WHERE key LIKE 'bucket_pages_%'")
-        copies.append((database.rows("SELECT rowid, name, page FROM pages"), recorded))
+        copies.append(copy_database(alice))
         if dice.random() < 0.3:
-            pages, recorded = dice.choice([copies[0], copies[-1], dice.choice(copies)])
-            lose_database(alice)
-            database.execute_many("INSERT INTO pages (rowid, name, page) VALUES (?, ?, ?)", pages)
-            database.execute_many("INSERT INTO meta VALUES (?, ?)", recorded)
+            restore_database(alice, *dice.choice([copies[0], copies[-1], dice.choice(copies)]))
             backup = in_bucket(alice, objects)
     assert safe
 
 
 async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
+    monkeypatch.setattr(PageBucket, "slack_bytes", 1000)
     objects = Mock(wraps=MemoryStore())
     objects.put("pages/0123456789abcd-00000000-01234567", GOLDEN.read_bytes())
     backup = in_bucket(alice, objects)
@@ -215,9 +272,13 @@ async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatc
         await backup.tick(0.0)
     assert b"a page" in stored(alice).values()
     assert len(objects.list().collect()) <= 3
-    objects.reset_mock()
+    objects = Mock(wraps=MemoryStore())
     await in_bucket(alice, objects).tick(0.0)
-    assert [call[0] for call in objects.method_calls] == ["list"]
+    objects.reset_mock()
+    backup = in_bucket(alice, objects)
+    for now in (0.0, 100.0):
+        await backup.tick(now)
+    assert [call[0] for call in objects.method_calls] == ["list", "put", "head"]
 
 
 @pytest.fixture
@@ -226,10 +287,11 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
     yield from serve_answers(monkeypatch)
 
 
-def take_bucket(catalog: Catalog, index: Path) -> BucketPages:
+def take_bucket(catalog: Catalog, index: Path) -> PageBackup:
     client = ObjectClient(objects_at("s3://films/a"), "s3://films/a")
     bucket.Bucket.open(client.objects, client.url, index, "node-01@alice", b"key", catalog.clock).close()
-    return BucketPages(catalog, lambda: client, lambda: True, lambda client: bucket.is_held_by(index, client))
+    store = PageBucket(client.url, lambda: client, lambda client: bucket.is_held_by(index, client))
+    return PageBackup(catalog, store, lambda: True)
 
 
 def segments(answers: type[Answers]) -> dict[str, bytes]:
@@ -257,7 +319,7 @@ async def test_deleting_the_newest_pages_uploads_few(alice: Catalog, answers: ty
     for _ in range(2):
         await (backup := take_bucket(alice, tmp_path)).tick(0.0)
     before = segments(answers)
-    alice.database.execute("DELETE FROM pages WHERE rowid > 195")
+    holdings.delete_pages(alice.writer, list(stored(alice))[195:])
     add(alice, 7)
     await backup.tick(0.0)
     assert sum(len(content) for name, content in segments(answers).items() if name not in before) < 2000
@@ -270,7 +332,7 @@ async def test_deleting_the_newest_pages_uploads_few(alice: Catalog, answers: ty
 async def test_a_store_that_refuses_deletions_is_not_filled_with_generations(
     alice: Catalog, answers: type[Answers], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bucket_pages, "SLACK_BYTES", 1)
+    monkeypatch.setattr(PageBucket, "slack_bytes", 1)
     backup, (page,) = take_bucket(alice, tmp_path), add(alice, 1).values()
     for answers.trouble, now, copies in (("no deleting", 0.0, 2), ("", 3600.0, 1)):
         for _ in range(8):
@@ -300,4 +362,4 @@ async def test_an_unreadable_segment_holds_up_no_other(alice: Catalog, answers: 
 def test_a_note_names_the_file_that_a_further_nodes_bucket_lacks(path: str, remedies: list[str]) -> None:
     statuses = None, lane_pb2.NodeStatusReply(storage_path=path), lane_pb2.NodeStatusReply(storage_path=path)
     nodes = [NodeRecord(parse_address("node-02@alice.media.collective"), 0, {}, [], [], status=one) for one in statuses]
-    assert [note.mend for note in separate_bucket_notes(nodes, Path("/disk/pages"))] == remedies
+    assert [note.mend for note in separate_bucket_notes(nodes, "/disk/pages")] == remedies

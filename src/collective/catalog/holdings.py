@@ -75,11 +75,22 @@ _COUNTS_AS_LOST = (
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
 )
 _LOST_HERE = _LOST_IF.format(_COUNTS_AS_LOST)
+_LAST_PAGE_ROW = (
+    "max(ifnull((SELECT max(rowid) FROM pages), 0), ifnull((SELECT value FROM meta WHERE key = 'last_page_row'), 0))"
+)
 
 
 def put_pages(writer: FeedWriter, names_and_pages: dict[bytes, bytes]) -> None:
     """Keep pages under their names (the caller has checked them)."""
-    writer.database.execute_many("INSERT OR IGNORE INTO pages VALUES (?, ?)", list(names_and_pages.items()))
+    statement = f"INSERT OR IGNORE INTO pages (rowid, name, page) VALUES ({_LAST_PAGE_ROW} + 1, ?, ?)"
+    writer.database.execute_many(statement, list(names_and_pages.items()))
+
+
+def delete_pages(writer: FeedWriter, names: Iterable[bytes]) -> None:
+    """Their rowids are not given again: the page backup finds new pages by their higher rowids."""
+    with writer.database.change():
+        writer.database.execute(f"INSERT OR REPLACE INTO meta VALUES ('last_page_row', {_LAST_PAGE_ROW})")
+        writer.database.execute_many("DELETE FROM pages WHERE name = ?", [(name,) for name in names])
 
 
 # ---------------------------------------------------------------- statements

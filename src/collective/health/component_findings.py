@@ -364,7 +364,7 @@ def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
         yield Finding("warning", what, f"{failure.hint}; it is tried again within ten minutes", "page-backup-failed")
 
 
-def separate_bucket_notes(nodes: Sequence[NodeRecord], page_backup: Path) -> Iterable[Finding]:
+def separate_bucket_notes(nodes: Sequence[NodeRecord], page_backup: str) -> Iterable[Finding]:
     """For a coordinator whose own node has no bucket: it has no key for those of other nodes."""
     if any(node.is_bucket for node in nodes):
         what = "files with one copy would not survive the loss of this machine: the bucket lacks their lists of chunks"

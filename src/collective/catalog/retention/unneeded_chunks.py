@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.holdings import delete_pages
 from collective.catalog.retention.needed_chunks import Chunks, Garbage, newest_contents
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.core.layout import ids_in_page
@@ -132,8 +133,7 @@ def note_done(writer: FeedWriter, found: Garbage, is_kept: Callable[[bytes], boo
                 for store, version, names in found.done[start : start + VERSIONS_PER_SLICE]
                 if not may_be_used(store, version)
             ]
-            pages = [(name,) for *_, names in part for name in names]
-            writer.database.execute_many("DELETE FROM pages WHERE name = ?", pages)
+            delete_pages(writer, (name for *_, names in part for name in names))
             versions = [(store, version) for store, version, _ in part]
             writer.database.execute_many("DELETE FROM held WHERE feed_id = ? AND version_id = ?", versions)
         yield

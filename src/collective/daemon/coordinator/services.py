@@ -26,11 +26,11 @@ from collective.net.dns import ServiceRecords
 from collective.net.processor import lacks_aes
 from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.gossip_driver import GossipDriver, GossipParts
 from collective.transfer.feeds.gossip_view import MemberKeys
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
+from collective.transfer.feeds.page_stores import PageBucket, PageFile
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.transfer.feeds.sync import EntryTaker
 from collective.transfer.nodes.absent_nodes import holding_for_certain, holding_lately
@@ -88,7 +88,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
     home, disk = context.home, context.node_disk
     page_backup = PageBackup(
         context.catalog,
-        (disk or home.path) / f"pages-{context.own.member_domain}",
+        PageFile((disk or home.path) / f"pages-{context.own.member_domain}"),
         lambda: disk is None or is_mounted(home, EMBEDDED_NODE, disk),
     )
     return Snapshots(
@@ -118,7 +118,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
     )
 
 
-def _bucket_pages(context: HomeContext) -> BucketPages | None:
+def _bucket_pages(context: HomeContext) -> PageBackup | None:
     """None unless the coordinator's own node has a bucket. That node answers only while the bucket is this home's."""
     url, nodes = context.settings.storage_path, context.nodes
     if not context.settings.storage_bytes or not bucket_of(url)[0]:
@@ -127,11 +127,11 @@ def _bucket_pages(context: HomeContext) -> BucketPages | None:
     from collective.chunks.object_client import ObjectClient
     from collective.daemon.object_stores import objects_at
 
-    return BucketPages(
+    index = context.home.path / f"{EMBEDDED_NODE}.bucket"
+    return PageBackup(
         context.catalog,
-        lambda: ObjectClient(objects_at(url), url),
+        PageBucket(url, lambda: ObjectClient(objects_at(url), url), lambda client: is_held_by(index, client)),
         lambda: any(node.is_bucket and str(node.address) == nodes.embedded.address for node in nodes.all()),
-        lambda client: is_held_by(context.home.path / f"{EMBEDDED_NODE}.bucket", client),
     )
 
 

@@ -233,7 +233,7 @@ class CoordinatorServices:
         failure, bucket_pages = self.snapshots.page_backup.failure, self.snapshots.bucket_pages
         if bucket_pages:
             return [*page_backup_findings(bucket_pages.failure or failure)]
-        notes = separate_bucket_notes(self.context.nodes.all(), self.snapshots.page_backup.path)
+        notes = separate_bucket_notes(self.context.nodes.all(), self.snapshots.page_backup.store.name)
         return [*page_backup_findings(failure), *notes]
 
     @cached_property

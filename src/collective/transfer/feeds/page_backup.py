@@ -1,194 +1,146 @@
-"""Keeps a copy of the database's pages in one file on the node's disk. Other homes have the pages only of versions that
-they hold, so without it a lost database would leave the chunks of files with one copy unreadable.
+"""Keeps a copy of the database's pages on the node's disk or in its bucket. Other homes have the pages only of versions
+that they hold, so without it a lost database would leave the chunks of files with one copy unreadable.
 
-The database records the file's id, its length and its last page.
+Pages are appended to a generation in the order of their rowids, and the database records how far it has written. A
+segment that it has not recorded shows that another database has used the store, so all segments are restored. Each
+start writes, so that no database uses the store unnoticed.
 
-    the file                                what happens
-    is as recorded                          new pages are appended
-    has doubled, or its last page is gone   it is written anew, without deleted pages; after each start too
-    has another id or length                it is of another database: its pages are restored, then it is written anew
-
-Format: docs/protocol/database-recovery.md.
+Source: docs/protocol/database-recovery.md.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
-import secrets
-import struct
-from collections.abc import Callable, Generator
-from contextlib import closing, suppress
-from dataclasses import astuple, dataclass, fields, replace
-from functools import partial
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import asdict, dataclass, fields, replace
 from itertools import islice
-from pathlib import Path
-from typing import BinaryIO
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.feeds.writer import FeedWriter
-from collective.chunks import page_name
 from collective.core.backoff import Backoff
 from collective.core.disk_errors import disk_error
-from collective.core.errors import CollectiveError
-from collective.core.sizes import KIB, MIB
-from collective.core.tasks import finish
-from collective.core.whole_files import replacing_file
+from collective.core.errors import CollectiveError, Unreachable
+from collective.core.tasks import finish, finish_in_thread
+from collective.transfer.feeds.page_stores import Batches, Generation, PageBucket, PageFile, record_of
 
-MAGIC = b"collective pages 1\n"
 PAGES_AT_ONCE = 256  # 4.5 MiB at most
-MOST_PAGE_BYTES = 64 * KIB  # a longer record is damage
-_NUMBER_BYTES = 7  # an integer of SQLite holds them
-_RECORD = struct.Struct(">I8s")  # the page's length, and the beginning of its name
-_META = "page_backup_"
 
 
-@dataclass(frozen=True)
-class _State:
-    """Of the file: its random id and length; its last page's rowid, and the beginning of that page's name, since SQLite
-    gives the rowids of deleted pages again."""
-
-    file_id: int = 0
-    size_bytes: int = 0
-    row: int = 0
-    name: int = 0
-
-
+@dataclass
 class PageBackup:
-    """The file at `path`, which is used only while its disk `is_mounted`."""
+    """`store` is used only while it `is_ours`: its disk is mounted, or the own node has its bucket."""
 
-    def __init__(self, catalog: Catalog, path: Path, is_mounted: Callable[[], bool]) -> None:
-        self._catalog = catalog
-        self.path = path
-        self._is_mounted = is_mounted
-        self._state: _State | None = None  # None: the file was not looked at since the start, or since a failure
-        self._restored: tuple[int, int] | None = None  # id and length of the file that the database has all pages of
-        self._pause = Backoff(1.0, 600.0)
-        self.failure: CollectiveError | None = None
-        """Of the disk, for as long as the file cannot be written."""
+    catalog: Catalog
+    store: PageFile | PageBucket
+    is_ours: Callable[[], bool]
+    is_restored: bool = False  # the database has what the store had at the start
+    failure: CollectiveError | None = None  # why the copy is behind the database
 
-    @property
-    def is_restored(self) -> bool:
-        """Whether the database has what the file had at the start."""
-        return self._restored is not None
+    def __post_init__(self) -> None:
+        self._database = self.catalog.reader.database
+        keys = (self.store.meta_prefix + field.name for field in fields(Generation))
+        self._generation = Generation(*(self._database.meta(key) or 0 for key in keys))
+        self._id_at_start = self._generation.id
+        self._has_written = False
+        self._restored: set[str] = set()  # segments
+        self._pause = Backoff(1.0, 600.0 if self.store.is_local else 60.0)
+        self._compaction_pause = Backoff(8.0, 3600.0)
 
     async def tick(self, now: float) -> None:
         """Restore and append what is missing; `now` in monotonic seconds. Without new pages the disk may sleep."""
-        if now < self._pause.until or (self._state is not None and not self._has_new_pages(self._state)):
+        is_due = self.failure or self._is_write_due(self._last_row()) or self._is_compaction_due(now)
+        if now < self._pause.until or not is_due:
             return
-        is_first, self._state = self._state is None, None
         try:
-            if await asyncio.to_thread(self._is_mounted):
-                self._state = await self._update(is_first=is_first)
-                self._pause.reset()
-                self.failure = None
+            if not (await asyncio.to_thread(self.is_ours) if self.store.is_local else self.is_ours()):
+                return
+            unread = await self._restore() if self.store.is_local or not self.is_restored else []
+            await self._catch_up()
+            if unread:
+                raise unread.pop()
         except (OSError, CollectiveError) as error:
-            self._catalog.observer.error("pages.backup_failed", file=str(self.path), reason=str(error))
+            self.catalog.observer.error("pages.backup_failed", store=self.store.name, reason=str(error))
             self._pause.begin(now)
-            if isinstance(error, OSError):
-                self.failure = disk_error(error, f"{self.path} cannot be written")
+            what = f"{self.store.name} cannot be written"
+            self.failure = disk_error(error, what) if isinstance(error, OSError) else error.bare()
+            return
+        self._pause.reset()
+        self.failure = None
+        if self._is_compaction_due(now):
+            await self._compact(now)
 
-    def _has_new_pages(self, state: _State) -> bool:
-        last = self._catalog.reader.database.row("SELECT rowid, name FROM pages ORDER BY rowid DESC LIMIT 1")
-        return last is not None and (last[0], as_integer(last[1])) != (state.row, state.name)
+    async def _restore(self) -> list[Unreachable]:
+        """Returns the errors of segments that the store did not give: they hold up neither others nor new pages."""
+        own, others = await self.store.segments(self._generation)
+        if not own:
+            self._generation, self._has_written = Generation(), False
+        unread = []
+        # the own ones too: the other database may rely on pages in them that this one has deleted
+        for segment in sorted((own | others) - self._restored) if others else ():
+            try:
+                await self._restore_segment(segment)
+            except Unreachable as error:
+                unread.append(Unreachable(f"{segment}: {error.message}", error.hint).local())
+        self.is_restored = not unread
+        return unread
 
-    async def _update(self, *, is_first: bool) -> _State:
-        database = self._catalog.reader.database
-        recorded = _State(*(database.meta(_META + field.name) or 0 for field in fields(_State)))
-        found = await asyncio.to_thread(_id_and_length, self.path)
-        is_own = found == (recorded.file_id, recorded.size_bytes)
-        if not is_own and found != self._restored:
-            await self._restore()
-        self._restored = found
-        last = database.value("SELECT name FROM pages WHERE rowid = ?", recorded.row) or b""
-        continues = is_own and recorded.size_bytes and as_integer(last) == recorded.name
-        write = partial(self._extend, recorded, renew=is_first) if continues else self._replace
-        return await finish(asyncio.ensure_future(self._write(write)))  # else a stop would leave it unrecorded
-
-    async def _write(self, write: Callable[[], _State]) -> _State:
-        state = await asyncio.to_thread(write)
-        await self._catalog.change(_record, state)
-        return state
-
-    async def _restore(self) -> None:
-        count, loop = 0, asyncio.get_running_loop()
-        with closing(read_pages(self.path)) as pages:
-            while some := await finish(loop.run_in_executor(None, lambda: dict(islice(pages, PAGES_AT_ONCE)))):
-                await self._catalog.change(holdings.put_pages, some)
+    async def _restore_segment(self, segment: str) -> None:
+        count = 0
+        with closing(await self.store.read(segment)) as pages:
+            while some := await finish_in_thread(lambda: dict(islice(pages, PAGES_AT_ONCE))):
+                await self.catalog.change(holdings.put_pages, some)
                 count += len(some)
+        self._restored.add(segment)
         if count:
-            self._catalog.observer.info("pages.restored", file=str(self.path), pages=count)
+            self.catalog.observer.info("pages.restored", store=self.store.name, pages=count)
 
-    def _extend(self, state: _State, *, renew: bool) -> _State:
-        """`renew`: write it anew in any case, which mends damage. Raises: OSError, CollectiveError."""
+    def _last_row(self) -> int:
+        return self._database.value("SELECT max(rowid) FROM pages") or 0
+
+    def _is_write_due(self, last_row: int) -> bool:
+        return not self._has_written or self._generation.row < min(last_row, self._last_row())
+
+    async def _catch_up(self, *, anew: bool = False) -> None:
+        """Returns when the generation has all pages that the database had before."""
+        last_row = self._last_row()
+        while anew or self._is_write_due(last_row):
+            writing = self._write(Generation() if anew else self._generation, last_row)
+            # a stop waits for a disk, so that the write is recorded, but not for an object store
+            await (finish(asyncio.ensure_future(writing)) if self.store.is_local else writing)
+            anew = False
+
+    async def _write(self, generation: Generation, last_row: int) -> None:
+        written = await self.store.append(generation, self._batches_after(generation.row))
+        self._generation, self._has_written = written, True
+        if not written.limit_bytes and not self._is_write_due(last_row):
+            self._generation = replace(written, limit_bytes=2 * written.size_bytes + self.store.slack_bytes)
+        await self.catalog.change(_record, self.store.meta_prefix, self._generation)
+
+    def _batches_after(self, row: int) -> Batches:
+        query = "SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT ?"
+        while rows := self._database.rows(query, row, PAGES_AT_ONCE):
+            row = rows[-1][0]
+            yield row, b"".join(record_of(name, page) for _, name, page in rows)
+
+    def _is_compaction_due(self, now: float) -> bool:
+        is_too_large = 0 < self._generation.limit_bytes < self._generation.size_bytes
+        may_be_damaged = self.store.is_local and self._generation.id == self._id_at_start
+        return (is_too_large or may_be_damaged or self.store.has_obsolete()) and self._compaction_pause.is_over(now)
+
+    async def _compact(self, now: float) -> None:
+        """The store has all pages even if this fails, as on a disk without room for two generations."""
         try:
-            with self.path.open("ab") as file:
-                longer = self._append(file, state)
-        except BaseException:
-            os.truncate(self.path, state.size_bytes)
-            raise
-        if renew or longer.size_bytes.bit_length() > max(state.size_bytes, MIB).bit_length():
-            with suppress(OSError):  # no room for two of them: the long one does as well
-                return self._replace()
-        return longer
-
-    def _replace(self) -> _State:
-        file_id = secrets.token_bytes(_NUMBER_BYTES)
-        with replacing_file(self.path, 0o600) as file:
-            file.write(MAGIC + file_id)
-            return self._append(file, _State(as_integer(file_id)))
-
-    def _append(self, file: BinaryIO, state: _State) -> _State:
-        while found := next_records(self._catalog, state.row):
-            records, row, name = found
-            file.write(records)
-            state = replace(state, row=row, name=as_integer(name))
-        file.flush()
-        os.fsync(file.fileno())
-        return replace(state, size_bytes=file.tell())
+            if not self.store.has_obsolete():  # a store that does not delete would only grow
+                await self._catch_up(anew=True)
+            await self.store.delete_obsolete()
+            self._compaction_pause.reset()
+        except (OSError, CollectiveError) as error:
+            self.catalog.observer.warning("pages.not_compacted", store=self.store.name, reason=str(error))
+            self._compaction_pause.begin(now)
 
 
-def next_records(catalog: Catalog, row: int) -> tuple[bytes, int, bytes] | None:
-    """Some pages after a rowid as the file has them, and the rowid and name of the last; None at the end."""
-    query = f"SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT {PAGES_AT_ONCE}"
-    if not (rows := catalog.reader.database.rows(query, row)):
-        return None
-    return b"".join(_RECORD.pack(len(page), name) + page for _, name, page in rows), rows[-1][0], rows[-1][1]
-
-
-def read_pages(path: Path) -> Generator[tuple[bytes, bytes], None, None]:
-    """As `pages_in`; none if there is no file. Raises: OSError."""
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        yield from pages_in(file)
-
-
-def pages_in(file: BinaryIO) -> Generator[tuple[bytes, bytes], None, None]:
-    """Name and bytes of each page that is whole. After damage it goes on at the next whole page."""
-    at = len(MAGIC) + _NUMBER_BYTES
-    while file.seek(at) and len(head := file.read(_RECORD.size)) == _RECORD.size:
-        size_bytes, beginning = _RECORD.unpack(head)
-        page = file.read(size_bytes) if 0 < size_bytes <= MOST_PAGE_BYTES else b""
-        if page and (name := page_name(page)).startswith(beginning):
-            yield name, page
-            at += _RECORD.size + size_bytes
-        else:
-            at += 1
-
-
-def _id_and_length(path: Path) -> tuple[int, int]:
-    """Zeros where there is no file."""
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        file.seek(len(MAGIC))
-        return as_integer(file.read(_NUMBER_BYTES)), file.seek(0, os.SEEK_END)
-    return 0, 0
-
-
-def _record(writer: FeedWriter, state: _State) -> None:
+def _record(writer: FeedWriter, prefix: str, generation: Generation) -> None:
     with writer.database.change():
-        for field, value in zip(fields(state), astuple(state), strict=True):
-            writer.database.set_meta(_META + field.name, value)
-
-
-def as_integer(beginning: bytes) -> int:
-    """As much of an id or a name as the table `meta` holds."""
-    return int.from_bytes(beginning[:_NUMBER_BYTES])
+        for name, value in asdict(generation).items():
+            writer.database.set_meta(prefix + name, value)

@@ -39,7 +39,6 @@ from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.upload import UploadResult, upload
-from collective.transfer.feeds.bucket_pages import BucketPages
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -358,7 +357,7 @@ class Snapshots:
     taker: SnapshotTaker
     pages: PageRecovery
     page_backup: PageBackup
-    bucket_pages: BucketPages | None = None  # has rounds of its own: its store may hang
+    bucket_pages: PageBackup | None = None  # has rounds of its own: its store may hang
 
     def __post_init__(self) -> None:
         """Delete the temporary files that a crash left: they are not encrypted."""
