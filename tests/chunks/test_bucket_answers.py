@@ -148,6 +148,7 @@ async def test_an_object_that_cannot_be_deleted_holds_up_no_other(
     for _ in range(2):
         node.wait(0)
         assert "does not delete" in node.store.status().last_disk_error
+        assert node.store.status().store_fault == lane_pb2.ONLY_CHANGES
     assert len(answers.deleted) == 2
 
 

@@ -296,11 +296,11 @@ def test_a_failing_object_store_is_not_called_readable(path: str, words: str) ->
 
 
 @pytest.mark.parametrize(
-    ("error", "is_silent"),
-    [("cannot be listed: 403", True), ("cannot be written to: 403", False), ("cannot be read in part: 404", False)],
+    ("fault", "is_silent"),
+    [("STORE_FAULT_UNSPECIFIED", True), ("ONLY_CHANGES", False), ("SOME_READS", False)],
 )
-def test_other_homes_learn_of_an_object_store_that_cannot_be_read(error: str, is_silent: bool) -> None:
-    status = lane_pb2.NodeStatusReply(last_disk_error=f"the store {error}", storage_path="s3://films/a")
+def test_other_homes_learn_of_an_object_store_that_cannot_be_read(fault: str, is_silent: bool) -> None:
+    status = lane_pb2.NodeStatusReply(last_disk_error="403", store_fault=fault, storage_path="s3://films/a")
     node = NodeRecord(parse_address("node-01@alice.media.collective"), 0, {}, [], [], status=status)
     assert node.is_silent_to_others == is_silent
 

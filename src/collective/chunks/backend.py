@@ -9,7 +9,8 @@ from typing import NamedTuple, Protocol
 
 from collective.chunks.chunk_file import OpenFile
 from collective.chunks.heads import FeedHeads
-from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.errors import CollectiveError, Misconfigured, Unreachable
+from collective.wire import lane_pb2
 
 FOLDERS = 256  # by the first byte of a chunk's id
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
@@ -22,9 +23,18 @@ OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
 OnLost = Callable[[bytes, str], None]  # takes a chunk's id, and why it is gone or broken
 
 
-def refuses_only_changes(message: str) -> bool:
-    """Whether an object store's error leaves its chunks readable. A node's status has only the message."""
-    return any(f" {what}: " in message for what in (NOT_WRITTEN, NOT_DELETED))
+class ObjectStoreError(Unreachable):
+    """`what` failed, such as NOT_READ; `cause` is the store's answer."""
+
+    what = cause = ""
+
+
+def store_fault(error: CollectiveError | None) -> lane_pb2.StoreFault.ValueType:
+    """How much of an object store the error concerns."""
+    what = error.what if isinstance(error, ObjectStoreError) else ""
+    if what in (NOT_WRITTEN, NOT_DELETED):
+        return lane_pb2.ONLY_CHANGES
+    return lane_pb2.SOME_READS if what == PARTLY_READ else lane_pb2.STORE_FAULT_UNSPECIFIED
 
 
 class NewChunk(NamedTuple):

@@ -26,7 +26,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.chunks.backend import FOLDERS, GONE, NOT_READ, PARTLY_READ, NewChunk, OnFound, OnLost
+from collective.chunks.backend import FOLDERS, GONE, NOT_READ, PARTLY_READ, NewChunk, ObjectStoreError, OnFound, OnLost
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
@@ -385,8 +385,12 @@ class Bucket:
     def _narrowed(self, error: CollectiveError) -> CollectiveError:
         """A failed read concerns only some objects if the store gives the marker."""
         with contextlib.suppress(Unreachable):
-            if f" {NOT_READ}: " in error.message and self._node_of(self.marker) == self._node:
-                return Unreachable(error.message.replace(NOT_READ, PARTLY_READ, 1), error.hint).local()
+            if (
+                isinstance(error, ObjectStoreError)
+                and error.what == NOT_READ
+                and self._node_of(self.marker) == self._node
+            ):
+                return self._client.failure(PARTLY_READ, error.cause)
         return error.bare()
 
     def _resume_writing(self) -> Iterator[None]:

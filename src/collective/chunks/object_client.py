@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError, GenericError
 
-from collective.chunks.backend import NOT_DELETED, NOT_READ, NOT_WRITTEN
-from collective.core.errors import Unreachable
+from collective.chunks.backend import NOT_DELETED, NOT_READ, NOT_WRITTEN, ObjectStoreError
 
 if TYPE_CHECKING:
     from obstore.store import MemoryStore, S3Store
@@ -41,7 +40,7 @@ HINTS = {  # by what the cause says; the first that fits
 }
 
 
-class NoObject(Unreachable):
+class NoObject(ObjectStoreError):
     """A 404, which a store without its disks, or a gateway without its store, answers too."""
 
 
@@ -100,9 +99,11 @@ class ObjectClient:
                 sizes |= {found["path"]: found["size"] for found in page}
         return sizes
 
-    def failure(self, what: str, cause: str, kind: type[Unreachable] = Unreachable) -> Unreachable:
+    def failure(self, what: str, cause: str, kind: type[ObjectStoreError] = ObjectStoreError) -> ObjectStoreError:
         hint = next((hint for words, hint in HINTS.items() if re.search(words, cause)), SERVERS_HINT)
-        return kind(f"the object store of {self.url} {what}: {cause}", hint).local()
+        error = kind(f"the object store of {self.url} {what}: {cause}", hint)
+        error.what, error.cause = what, cause
+        return error.local()
 
     @contextlib.contextmanager
     def _asking(self, what: str) -> Iterator[None]:
@@ -110,8 +111,8 @@ class ObjectClient:
             yield
         except (BaseError, OSError) as error:
             cause = _cause(str(error))
-            kind = NoObject if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in cause else Unreachable
-            raise self.failure(what, cause, kind) from error
+            is_missing = isinstance(error, FileNotFoundError) and "NoSuchBucket" not in cause
+            raise self.failure(what, cause, NoObject if is_missing else ObjectStoreError) from error
 
 
 def _cause(text: str) -> str:

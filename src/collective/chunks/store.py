@@ -26,7 +26,7 @@ from collective.chunks.backend import (
     NewChunk,
     ReadOnlyDisk,
     StoredChunk,
-    refuses_only_changes,
+    store_fault,
 )
 from collective.chunks.chunk_file import BriefWait, BrokenFileError, trailer_bytes
 from collective.chunks.disk import Disk
@@ -374,7 +374,7 @@ class ChunkStore:
             errors = [error]
         with self._lock:
             if errors:  # that chunks cannot be read matters most
-                self._note(min(errors, key=lambda error: refuses_only_changes(error.message)))
+                self._note(min(errors, key=lambda error: store_fault(error) == lane_pb2.ONLY_CHANGES))
             elif isinstance(self._last_disk_error, Unreachable | Shortage):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
 
@@ -486,6 +486,7 @@ class ChunkStore:
                 disk_errors=self._disk_errors,
                 last_disk_error=trouble.message if trouble else "",
                 last_disk_hint=trouble.hint if trouble else self._backend.room_hint,
+                store_fault=store_fault(trouble),
                 lacks_inodes=no_inodes,
                 file_system=file_system,
                 is_read_only=refusal is not None,

@@ -240,6 +240,30 @@ LINE_NODE: LinePort.ValueType  # 3
 """the data port of the storage node inside the coordinator"""
 Global___LinePort: _TypeAlias = LinePort  # noqa: Y015
 
+class _StoreFault:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StoreFaultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StoreFault.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STORE_FAULT_UNSPECIFIED: _StoreFault.ValueType  # 0
+    """possibly every request"""
+    ONLY_CHANGES: _StoreFault.ValueType  # 1
+    """writes or deletions"""
+    SOME_READS: _StoreFault.ValueType  # 2
+    """some objects; it gives others"""
+
+class StoreFault(_StoreFault, metaclass=_StoreFaultEnumTypeWrapper):
+    """What the last_disk_error of an object store concerns."""
+
+STORE_FAULT_UNSPECIFIED: StoreFault.ValueType  # 0
+"""possibly every request"""
+ONLY_CHANGES: StoreFault.ValueType  # 1
+"""writes or deletions"""
+SOME_READS: StoreFault.ValueType  # 2
+"""some objects; it gives others"""
+Global___StoreFault: _TypeAlias = StoreFault  # noqa: Y015
+
 @_typing.final
 class CallReply(_message.Message):
     """The head of an answer with a message in its body, if other bytes follow that; they are told apart by the message."""
@@ -1097,6 +1121,7 @@ class NodeStatusReply(_message.Message):
     LAST_DISK_HINT_FIELD_NUMBER: _builtins.int
     DISK_ROOM_BYTES_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    STORE_FAULT_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1122,6 +1147,7 @@ class NodeStatusReply(_message.Message):
     """free on its file system beyond the reserve, whatever the pledge"""
     instance_id: _builtins.bytes
     """random, and new at each start of the node"""
+    store_fault: Global___StoreFault.ValueType
     @_builtins.property
     def missing_chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """set aside as broken and not here again; up to 1,024 of them"""
@@ -1150,10 +1176,11 @@ class NodeStatusReply(_message.Message):
         last_disk_hint: _builtins.str = ...,
         disk_room_bytes: _builtins.int = ...,
         instance_id: _builtins.bytes = ...,
+        store_fault: Global___StoreFault.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from collective.chunks.backend import PARTLY_READ, refuses_only_changes
 from collective.core.address import FederatedAddress
 from collective.net.data.connection import DataConnection
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -76,13 +75,16 @@ class NodeRecord:
     @property
     def store_read_error(self) -> str:
         """Why its object store may not give its chunks; "" also for one that only refuses changes, as when full."""
-        error = self.status.last_disk_error if self.status and self.is_bucket and not self.is_empty else ""
-        return "" if refuses_only_changes(error) else error
+        if self.status is None or self.status.store_fault == lane_pb2.ONLY_CHANGES:
+            return ""
+        return self.status.last_disk_error if self.is_bucket and not self.is_empty else ""
 
     @property
     def is_silent_to_others(self) -> bool:
         """Whether other homes must not count on its chunks. Single unreadable objects are no reason."""
-        return self.withholds_chunks or bool(self.store_read_error and PARTLY_READ not in self.store_read_error)
+        if self.status is None:
+            return self.withholds_chunks
+        return bool(self.store_read_error) and self.status.store_fault != lane_pb2.SOME_READS
 
     @property
     def data_addresses(self) -> list[str]:
