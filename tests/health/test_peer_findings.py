@@ -58,3 +58,9 @@ def test_a_home_that_was_started_without_storage_is_told_so(tmp_path: Path) -> N
     (note,) = storage_note(alice.reader, [], "")
     assert "--storage" in note.mend
     assert not list(storage_note(alice.reader, [], "/home/node.log")), "it is just starting"
+
+
+def test_the_removal_of_a_member_with_a_longer_name_is_not_this_homes(tmp_path: Path) -> None:
+    alice, other = TestFederation(tmp_path).add("alice"), f"aunt-alice.{FEDERATION}"
+    peers = {other: PeerState(State.DEAD, "", None, 0, 0, f"{other} was removed from the federation")}
+    assert "removed" not in [finding.kind for finding in peer_findings(alice.reader, peers, frozenset())]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import errno
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
@@ -124,6 +125,11 @@ def codes_of(error: CollectiveError) -> ErrorCodes:
         if kind in ERROR_CODES:
             return ERROR_CODES[kind]
     return ErrorCodes(1, errno.EIO, 2)  # UNKNOWN
+
+
+def names_removal(reason: str, domain: str) -> bool:
+    """Whether a refusal says that this member was removed. Released versions send and store only the text."""
+    return re.search(rf"(?<![\w.-]){re.escape(domain)} was removed", reason) is not None
 
 
 def kind_name(error: CollectiveError) -> str:

@@ -13,7 +13,7 @@ from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.core.disk_errors import INODES_HINT
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, names_removal
 from collective.core.layout import CHACHA20_POLY1305
 from collective.core.processes import continue_line
 from collective.core.sizes import format_count, format_size, format_span
@@ -212,8 +212,8 @@ def replaced_words(who: Iterable[str]) -> str:
 
 def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:
     """`invited`: who was admitted and has said nothing yet; they need not answer."""
-    refusal = f"{reader.own_domain} was removed from the federation"
-    refusing = [domain for domain, state in peers.items() if not state.connected and refusal in state.reason]
+    reasons = {domain: state.reason for domain, state in peers.items() if not state.connected}
+    refusing = [domain for domain, reason in reasons.items() if names_removal(reason, reader.own_domain)]
     if refusing:
         yield Finding(
             "error",

@@ -8,11 +8,11 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from collective.catalog.commit.outbox import DONE, REFUSED, WAITING, note_queued, removal_reason, renumber
+from collective.catalog.commit.outbox import DONE, REFUSED, WAITING, note_queued, renumber
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, VersionReference
 from collective.catalog.queries.reader import Reader
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, names_removal
 
 # The removed owner did commit these. Their entry arrived after the move, and none follows in the adopter's feed.
 _COMMITTED_BEFORE = (
@@ -66,14 +66,10 @@ def follow_adoption(writer: FeedWriter, new: DataStore) -> None:
     with database.change():
         if first := database.value("SELECT min(number) FROM staged WHERE feed_id = ?", old.feed_id):
             renumber(writer, first)
-        database.execute(
-            "UPDATE staged SET state = ?, reason = '', shown = 1"
-            " WHERE feed_id = ? AND (state <> ? OR instr(reason, ?))",
-            WAITING,
-            old.feed_id,
-            REFUSED,
-            removal_reason(old.owner),
-        )
+        rows = database.rows("SELECT number, state, reason FROM staged WHERE feed_id = ?", old.feed_id)
+        again = (number for number, state, reason in rows if state != REFUSED or names_removal(reason, old.owner))
+        statement = "UPDATE staged SET state = ?, reason = '', shown = 1 WHERE number = ?"
+        database.execute_many(statement, [(WAITING, number) for number in again])
         database.execute("UPDATE staged SET feed_id = ?2 WHERE feed_id = ?1", old.feed_id, new.feed_id)
         database.execute(f"DELETE {_COMMITTED_BEFORE}", old.feed_id, new.feed_id)
         note_queued(writer)

@@ -34,7 +34,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.state.validation import ID_BYTES
 from collective.catalog.tree.namespace import located
-from collective.core.errors import Full, NotFound, Refused
+from collective.core.errors import Full, NotFound, Refused, names_removal
 from collective.core.sizes import MIB, by_size
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -189,11 +189,6 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[
     return batch
 
 
-def removal_reason(domain: str) -> str:
-    """The words in a refusal that show that a member's removal caused it. Stored rows contain them too."""
-    return f"{domain} was removed"
-
-
 def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence[Outcome], *, now: float) -> None:
     """What the owner answered to a batch. May be repeated. `now` in seconds since 1970.
 
@@ -212,7 +207,7 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
                 change.promised = False  # no reservation lasts until a retry
                 change.refused_nanoseconds = int(now * 1e9) if is_blocking(change.operation, outcome) else 0
                 # an adopter gets all of these, so later changes have to be made on top of them
-                awaits_adopter = removal_reason(store_of(row[0]).owner) in outcome.reason
+                awaits_adopter = names_removal(outcome.reason, store_of(row[0]).owner)
                 shown = awaits_adopter or change.operation.WhichOneof("change") in LASTING
                 writer.database.execute(statement, REFUSED, outcome.reason, shown, change.SerializeToString(), number)
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):

@@ -30,7 +30,7 @@ from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable, names_removal
 from collective.core.halving import in_halves
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks, end_all
@@ -297,7 +297,7 @@ class OutboxSender:
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
         except Refused as error:
-            if not any(outbox.removal_reason(home) in error.message for home in (store.owner, self.catalog.own_domain)):
+            if not any(names_removal(error.message, home) for home in (store.owner, self.catalog.own_domain)):
                 # raises too where the cause is a certificate, a clock or a wrong address, and not these changes
                 await self._send(store, (), compare_and_set=False)
             return error
