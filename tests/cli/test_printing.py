@@ -16,7 +16,9 @@ import click
 import pytest
 from support.memory import folder_in_memory
 
+from collective.cli.arguments import unsent_lines
 from collective.cli.main import collective, main
+from collective.daemon.unsent_changes import UnsentJournal
 
 COMMANDS = Path(__file__).resolve().parents[2] / "src" / "collective" / "cli"
 STEERS = "x\x1b]0;owned\x07\u202e\nHEALTH_OK"  # sets a terminal's title, turns the writing, begins a line
@@ -161,3 +163,10 @@ def test_the_thread_limit_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPat
     with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
         main(["coordinator"])
     assert "ulimit -u" in said.getvalue()
+
+
+def test_the_reason_of_an_unsent_change_is_printed_once() -> None:
+    change = Mock(number=1, change="write", path="/a", owner="", size_bytes=1, reason="403", hint="renew the key")
+    first, last = unsent_lines(UnsentJournal(mounted=True, changes=1, listed=[change]))
+    assert (first.endswith("403"), last.strip()) == (True, "renew the key")
+    assert "the mount ended" in "".join(unsent_lines(UnsentJournal()))

@@ -110,7 +110,8 @@ def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
     more = journal.changes - len(journal.listed)
     if more > 0 or not journal.changes:
         yield f"  unsent  {format_count(more, 'more change') if more > 0 else 'changes that are not counted yet'}"
-    yield f"    {journal.reason}; {journal.hint or 'they are sent as soon as that is possible'}"
+    reason = "" if any(one.reason == journal.reason for one in journal.listed) else f"{journal.reason}; "
+    yield f"    {reason}{journal.hint or 'they are sent as soon as that is possible'}"
 
 
 def address_option(*names: str, help: str) -> Decorator:
