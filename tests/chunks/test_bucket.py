@@ -479,3 +479,20 @@ async def test_a_drain_reads_back_only_older_objects_and_one_wrong_answer_loses_
             assert (store.has(chunk.id), get.call_count) == (True, reads)
             world.clock.advance(FRESH_SECONDS)
     await store.close()
+
+
+async def test_small_chunks_are_checked_at_once(world: World, make_chunk: MakeChunk) -> None:
+    store, chunks = world.open(), [make_chunk(seed, 1000) for seed in range(4)]
+    for chunk in chunks:
+        await store.put(chunk.id, chunk.encrypted)
+    world.objects.delete(next(name for name in world.names() if chunks[2].id.hex() in name))
+    all_asked, fault_of = threading.Barrier(len(chunks), timeout=10), Bucket.fault_of
+
+    def together(bucket: Bucket, id_: bytes, *, trust_fresh: bool) -> str:
+        all_asked.wait()
+        return fault_of(bucket, id_, trust_fresh=trust_fresh)
+
+    with patch.object(Bucket, "fault_of", together):
+        store.set_aside_broken(chunk.id for chunk in chunks)
+    assert [store.has(chunk.id) for chunk in chunks] == [True, True, False, True]
+    await store.close()

@@ -41,6 +41,8 @@ from collective.core.tasks import finish
 from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
+CHECKS_AT_ONCE = 8  # of small chunks in a bucket, where each waits for a round trip
+SMALL_CHUNK_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // CHECKS_AT_ONCE  # together they take the memory of one large chunk
 LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
 
 _Outcome = Future[CollectiveError | None]  # the end of a write or a removal, and why a write failed
@@ -309,12 +311,22 @@ class ChunkStore:
     def set_aside_broken(self, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
         """`check` these chunks. `trust_fresh`: what an object store has just taken is not read back, which costs money
         there. Raises: Full, Misconfigured, Unreachable."""
-        for id_ in ids:
+
+        def examine(id_: bytes) -> None:
             if self.is_scrubbed:
                 with contextlib.suppress(NotFound, Corrupt):
                     self.check(id_)
             elif fault := self._backend.fault_of(id_, trust_fresh=trust_fresh):
                 self.quarantine(id_, fault)
+
+        with self._lock:
+            sizes = {id_: self._index.size_of(id_) or 0 for id_ in ids}
+        pool = None
+        if not self.is_scrubbed and len(sizes) > 1 and max(sizes.values()) <= SMALL_CHUNK_BYTES:
+            with contextlib.suppress(RuntimeError):  # the machine's thread limit
+                pool = started_pool(min(len(sizes), CHECKS_AT_ONCE), "check")
+        with pool or contextlib.nullcontext():
+            list(pool.map(examine, sizes) if pool else map(examine, sizes))
 
     def uncache(self, ids: Iterable[bytes]) -> None:
         """Let the kernel forget the pages of these chunks; they are read from the disk next time. May be repeated."""
