@@ -14,6 +14,7 @@ from wire.forms import MODULES, fields, filled, messages, read_golden, told
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "protocol"
 HINT = "run tests/wire/forms.py, and say in docs/protocol what the field is for"
 ENUMS = {
+    "StoreFault": {"STORE_FAULT_UNSPECIFIED": 0, "ONLY_CHANGES": 1, "SOME_READS": 2},
     "Outcome": {
         "OUTCOME_UNSPECIFIED": 0,
         "APPLIED": 1,
