@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -28,7 +28,7 @@ from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import fetch_file, get, local_tree, put, source_removal
+from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, source_removal
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -765,3 +765,71 @@ def test_hard_links_between_datastores_are_stored_in_each(library: Library, sour
     library.run("get", "/media", tmp_path / "back")
     assert (tmp_path / "back/download").read_text() == (tmp_path / "back/films/a").read_text() == "a film"
     assert (tmp_path / "back/films/a").samefile(tmp_path / "back/films/b")
+
+
+@pytest.mark.parametrize("portions_done", [4, 5])
+def test_an_interrupted_move_keeps_hard_links(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, portions_done: int
+) -> None:
+    for folder in "ab":
+        (source / folder).mkdir()
+    (source / "film").write_text("content")
+    for folder in "ab":
+        (source / folder / "film").hardlink_to(source / "film")
+    remove, calls = source_removal.SourceRemoval.remove, iter(range(1, 9))
+
+    def remove_then_fail(*arguments: Any) -> None:
+        remove(*arguments)
+        if next(calls) == portions_done:
+            raise Misconfigured("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(many_files, "PORTION_FILES", 1)
+        patch.setattr(source_removal.SourceRemoval, "remove", remove_then_fail)
+        library.run("put", "--move", source, "/media/in", fails=True)
+    library.run("put", "--move", source, "/media/in")
+    library.run("get", "/media/in", tmp_path / "back")
+    assert ((tmp_path / "back/film").stat().st_nlink, source.exists()) == (3, False)
+
+
+def test_a_file_stays_while_its_hard_link_cannot_be_stored(library: Library, source: Path) -> None:
+    library.run("put", source, "/media/in/b")
+    (source / "a").write_text("content")
+    (source / "b").hardlink_to(source / "a")
+    result = library.told("put", "--move", source, "/media/in", fails=True)
+    assert (result["kept"], (source / "b").stat().st_nlink) == (1, 2)
+
+
+def after_listing(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object]) -> None:
+    def read_tree(*arguments: Any) -> Iterator[local_tree.LocalFile]:
+        yield from local_tree.read_tree(*arguments)
+        change()
+
+    monkeypatch.setattr(put, "read_tree", read_tree)
+
+
+def test_a_move_names_a_file_that_came_meanwhile(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the user deletes the folder, taking it for moved."""
+    after_listing(monkeypatch, (source / "late").touch)
+    assert str(source / "late") in library.run("put", "--move", source, "/media/in").stderr
+
+
+def test_what_changed_after_the_listing_is_not_stored_as_it_was_listed(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new content has its own mode and time, and a link in a file's place is not followed."""
+    for name in ("edited", "link"):
+        (source / name).write_text("public")
+
+    def change() -> None:
+        (source / "edited").write_text("private")
+        (source / "edited").chmod(0o600)
+        (source / "link").unlink()
+        (source / "link").symlink_to("edited")
+
+    after_listing(monkeypatch, change)
+    assert library.told("put", source, "/media/in", fails=True)["failed"] == [str(source / "link")]
+    library.run("get", "/media/in", tmp_path / "back")
+    assert shape(tmp_path / "back")[b"edited"] == shape(source)[b"edited"]

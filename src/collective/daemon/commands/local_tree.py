@@ -36,6 +36,7 @@ class LocalFile:
     path: bytes
     status: os.stat_result
     same_file: bytes = b""
+    follows_link: bool = False  # the user named it
 
     @cached_property
     def source(self) -> Path:
@@ -85,7 +86,7 @@ def read_tree(
     except OSError as error:
         raise Misconfigured(f"cannot read {source}: {error.strerror}") from error
     if stat.S_ISREG(status.st_mode):
-        yield LocalFile(str(source), path, status)
+        yield LocalFile(str(source), path, status, follows_link=True)
         return
     if not stat.S_ISDIR(status.st_mode):
         raise Refused(f"{source} is neither a file nor a folder")
@@ -129,9 +130,23 @@ def _inside(
             yield LocalFile(source, path, status)
 
 
+def _present_status(file: LocalFile) -> os.stat_result:
+    """A regular file may have been listed hours ago. A link in its place would be followed, and a pipe would block."""
+    try:
+        status = os.stat(file.source_text, follow_symlinks=file.follows_link)
+    except OSError as error:
+        raise Misconfigured(f"cannot read {file.source}: {error.strerror}") from error
+    if not stat.S_ISREG(status.st_mode):
+        raise Conflict(f"{file.source} was replaced meanwhile", "put it again")
+    return status
+
+
 def describe(file: LocalFile) -> control_pb2.PutFile:
-    """Everything but a regular file's content. Raises: Misconfigured (it is gone, or may not be read)."""
-    status = file.status
+    """Everything but a regular file's content.
+
+    Raises: Misconfigured (it is gone, or may not be read), Conflict (something else than a file has taken its place).
+    """
+    status = _present_status(file) if file.has_content else file.status
     put = control_pb2.PutFile(
         path=file.path,
         mode=status.st_mode,

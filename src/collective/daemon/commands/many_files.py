@@ -18,15 +18,16 @@ Advance = Callable[[int, int], None]
 
 
 def portions(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
-    """The items in order, in lists of so many files and bytes that they can be under way together."""
+    """The items in order, in lists of so many files and bytes that they can be under way together. Items
+    without bytes, such as a large file's hard links, go with the item before them."""
     portion: list[Item] = []
     size = 0
     for item in items:
-        portion.append(item)
-        size += size_of(item)
-        if len(portion) >= PORTION_FILES or size >= PORTION_BYTES:
+        if len(portion) >= PORTION_FILES or (size >= PORTION_BYTES and size_of(item)):
             yield portion
             portion, size = [], 0
+        portion.append(item)
+        size += size_of(item)
     if portion:
         yield portion
 

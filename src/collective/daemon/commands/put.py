@@ -142,6 +142,8 @@ async def put_path(
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, standing)
             result.removed, result.kept = removal.removed, removal.kept
+            if not (result.kept or result.failures.errors) and (left := await asyncio.to_thread(removal.leftover)):
+                result.notes.append(f"{source} still has files that came meanwhile or were left out, such as {left}")
         if not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
         result.seconds = clock.monotonic() - began
@@ -224,7 +226,8 @@ class _Put:
             self.result.asked, self.result.insists = "two", level is not None
         async with asyncio.TaskGroup() as group:
             committing: asyncio.Task[None] | None = None
-            for portion in portions(files, lambda file: file.size_bytes):
+            ordered = files if self.removal is None else self.removal.in_order(files)
+            for portion in portions(ordered, lambda file: file.size_bytes):
                 if committing is not None and self.removal is not None:
                     await committing  # no more than one portion lies twice on this disk
                 ready = await self._encrypt(portion)

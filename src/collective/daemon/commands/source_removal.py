@@ -4,6 +4,7 @@ committed -> stored at the level that was asked for -> still the file that was r
 
 After a kill at any moment each file is in one of both places, or in both; the same command continues. A file that was
 changed, or that a program has open for writing, stays. So does what may be the library's own, seen through a share.
+The first name of a file with hard links goes last: the next run needs it to link the others to.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import secrets
 import signal
 import stat
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -42,8 +44,24 @@ class SourceRemoval:
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
+        self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
+        self._first_names: dict[bytes, LocalFile] = {}  # stored, and waiting for those
         self.removed = 0
         self.kept = 0
+
+    def in_order(self, files: Sequence[LocalFile]) -> Iterator[LocalFile]:
+        """The order in which to store them. The names of a file follow each other, since only the last one frees its
+        space; such files come at the end, when all folders are there."""
+        links: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
+        for file in files:
+            if file.same_file:
+                links[file.same_file].append((file.source_text, file.path))
+        yield from (file for file in files if not file.same_file and file.path not in links)
+        for first in (file for file in files if file.path in links):
+            self._unstored_links[first.path] = len(links[first.path])
+            yield first
+            for source, path in links.pop(first.path):
+                yield LocalFile(source, path, first.status, first.path)
 
     def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
         """Mark the files that must not be removed, because a share may be showing the library's own. Call it before
@@ -70,16 +88,14 @@ class SourceRemoval:
             if file.is_folder:
                 if file.status.st_dev not in self._libraries and file.source not in self._spared:
                     self._folders.add(file.source)
-                continue
-            try:
-                reason = self._remove(file)
-            except OSError as error:
-                reason = f"it cannot be removed ({error.strerror})"
-            if reason:
-                self._left_out.add(f"stored, and left where it was, because {reason}", file.source)
-                self.kept += 1
+            elif self._unstored_links[file.path]:
+                self._first_names[file.path] = file
             else:
-                self.removed += 1
+                self._remove_and_count(file)
+                if file.same_file in self._first_names:
+                    self._unstored_links[file.same_file] -= 1
+                    if not self._unstored_links[file.same_file]:
+                        self._remove_and_count(self._first_names.pop(file.same_file))
 
     def keep(self, files: Sequence[LocalFile], reason: str) -> None:
         """They are not safe enough yet."""
@@ -89,11 +105,36 @@ class SourceRemoval:
                 self.kept += 1
 
     def remove_folders(self, given: Iterable[LocalFile] = ()) -> None:
-        """Those that the library has and that are empty here, the innermost first. It has the `given` ones too."""
+        """Those that the library has and that are empty here, the innermost first. It has the `given` ones too.
+        Call it once, after all files."""
+        self.keep(list(self._first_names.values()), "a hard link to it was not moved")
         self.remove(given)
         for folder in sorted(self._folders, key=lambda one: len(one.parts), reverse=True):
             with suppress(OSError):  # something is left in it, or came meanwhile
                 folder.rmdir()
+
+    def leftover(self) -> Path | None:
+        """Something that is still in the folders after `remove_folders`."""
+        for folder in self._folders:
+            with suppress(OSError):
+                for inside in folder.iterdir():
+                    if inside not in self._folders:
+                        return inside
+        return None
+
+    def _remove_and_count(self, file: LocalFile) -> None:
+        try:
+            reason = self._remove(file)
+        except FileNotFoundError:
+            self._left_out.add("stored, and then removed or renamed here by another program", file.source)
+            return
+        except OSError as error:
+            reason = f"it cannot be removed ({error.strerror})"
+        if reason:
+            self._left_out.add(f"stored, and left where it was, because {reason}", file.source)
+            self.kept += 1
+        else:
+            self.removed += 1
 
     def _remove(self, file: LocalFile) -> str:
         """ "" or why it stays."""
