@@ -16,7 +16,7 @@ from support.catalogs import TestFederation, put
 
 from collective.catalog import datastores
 from collective.core.errors import Conflict, Misconfigured, Unreachable
-from collective.daemon.commands.fetch_file import fetch_file, writing_to
+from collective.daemon.commands.fetch_file import fetch_file, replacing, writing_to
 
 
 @pytest.mark.parametrize(
@@ -108,3 +108,8 @@ async def test_a_second_get_does_not_cut_the_file_that_the_first_has_completed(
     with suppress(Conflict, Unreachable):
         await fetch_file(fetcher, tree, Mock(), film, {}, lambda done: None)
     assert film.read_bytes() == b"abcdef"
+
+
+def test_two_gets_of_a_small_file_name_each_other(tmp_path: Path) -> None:
+    with pytest.raises(Conflict, match="another get"), replacing(tmp_path / "a"), replacing(tmp_path / "a") as second:
+        second.touch()

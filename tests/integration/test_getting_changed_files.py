@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -41,3 +42,26 @@ def test_files_that_were_replaced_since_the_listing_arrive_whole(
         assert (copy / file.name).stat().st_size == file.stat().st_size
         assert (copy / file.name).read_bytes() == file.read_bytes()
         assert (copy / file.name).stat().st_mtime_ns == file.stat().st_mtime_ns
+
+
+@pytest.mark.long
+def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Federation, tmp_path: Path) -> None:
+    """Size and time do not prove that. A copy that shares its inode with a snapshot is not changed in place."""
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    source.mkdir()
+    for name, size_bytes in {"whole": 9_000_000, "damaged": 9_000_001, "linked": 70_000}.items():
+        (source / name).write_bytes(os.urandom(size_bytes))
+    alice.ok("put", source, "/media/all")
+    alice.ok("get", "/media/all", copy)
+    os.truncate(copy / "damaged", 8_999_000)
+    os.truncate(copy / "damaged", 9_000_001)
+    shutil.copystat(source / "damaged", copy / "damaged")
+    (tmp_path / "snapshot").hardlink_to(copy / "linked")
+    (copy / "whole").chmod(0o777)
+    assert alice.ok("get", "/media/all", copy, "--json").json["resumed_bytes"] == 9_000_000
+    for file in source.iterdir():
+        assert (copy / file.name).read_bytes() == file.read_bytes()
+        assert (copy / file.name).stat().st_mode == file.stat().st_mode

@@ -268,6 +268,8 @@ def _print_get(result: GetResult, destination: Path, gap: Unreachable | None) ->
         f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {_rate(result):.0f} MB/s"
         + (f" from {served}" if served else "")
     )
+    if result.resumed_bytes:
+        say(f"  {format_size(result.resumed_bytes)} were here already and not fetched again")
     _print_omissions(result)
 
 

@@ -78,19 +78,22 @@ async def write_version(
         await end_all(pending)
 
 
-async def verified_bytes(source: VersionSource, descriptor: int, advance: Callable[[int], None]) -> int:
+async def verified_bytes(
+    source: VersionSource, descriptor: int, advance: Callable[[int], None], *, is_whole: bool = False
+) -> int:
     """How much of a file is the beginning of this version, in whole chunks. Its length does not tell: after a power cut
-    it has zeros where the kernel had not written yet.
+    it has zeros where the kernel had not written yet. `is_whole`: it has the full length; a short last chunk counts.
 
     Raises: as `VersionSource.chunks`; OSError, of the descriptor alone.
     """
     done, chunk_bytes = 0, source.layout.chunk_size_bytes
-    for index in range(min(os.fstat(descriptor).st_size, source.layout.size_bytes) // chunk_bytes):
+    full_chunks = min(os.fstat(descriptor).st_size, source.layout.size_bytes) // chunk_bytes
+    for index in range(source.layout.chunk_count if is_whole else full_chunks):
         page, inside = divmod(index, CHUNKS_PER_PAGE)
         chunks, keys = await source.chunks(page)
         if not await asyncio.to_thread(_has_chunk, descriptor, done, chunks[inside], keys[inside]):
             break
-        done += chunk_bytes
+        done = min(done + chunk_bytes, source.layout.size_bytes)
         advance(done)
     return done
 

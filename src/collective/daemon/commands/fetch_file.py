@@ -28,6 +28,7 @@ NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 OWN_BITS = stat.S_IRUSR | stat.S_IWUSR
 STDOUT = 1
+TIME_STEP_NS = 2 * 10**9  # of FAT, the coarsest
 PARTIAL = ".part-collective"  # other programs make .NAME.part
 UNSUPPORTED = (errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP)  # drivers differ in how they refuse links and modes
 _BAD_NAME = (errno.EINVAL, errno.EILSEQ, errno.ENOENT)  # the last is exfat-fuse's
@@ -46,9 +47,12 @@ async def fetch_file(
     xattrs: Mapping[bytes, bytes],
     advance: Callable[[int], None],
     on_refused: Callable[[], None] = lambda: None,
+    *,
+    keeps_copy: bool = False,
 ) -> int:
     """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left. `on_refused`
-    is called where the disk does not let this user set the mode or the time.
+    is called where the disk does not let this user set the mode or the time. `keeps_copy`: a whole copy at `target`
+    stays, if every chunk of it is right.
 
     It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
     it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt,
@@ -61,6 +65,12 @@ async def fetch_file(
         advance(len(content.data))
         return 0
     source = await fetcher.open(content)
+    if keeps_copy and node.size_bytes == source.layout.size_bytes and _looks_fetched(target, node, xattrs):
+        with contextlib.suppress(OSError), target.open("rb") as copy:  # what cannot be checked is fetched
+            if await verified_bytes(source, copy.fileno(), advance, is_whole=True) == node.size_bytes:
+                if not await finish_in_thread(lambda: _complete(copy.fileno(), node, {})):
+                    on_refused()
+                return node.size_bytes
     # named after the version: what is right in it already is not fetched again
     partial = _partial_name(target, f".part-{content.version_id.hex()[:12]}")
     with writing_to(target), _open_partial(partial) as descriptor:
@@ -81,6 +91,19 @@ async def fetch_file(
             raise
         partial.replace(target)  # under the lock
     return start
+
+
+def _looks_fetched(target: Path, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
+    """Whether it is as an interrupted `get` leaves a finished file. Other names of it would get its mode too."""
+    with contextlib.suppress(OSError):
+        status = target.lstat()
+        return (
+            stat.S_ISREG(status.st_mode)
+            and (status.st_size, status.st_nlink, status.st_uid) == (node.size_bytes, 1, os.geteuid())
+            and abs(status.st_mtime_ns - node.mtime_ns) <= TIME_STEP_NS
+            and all(os.getxattr(target, name) == value for name, value in xattrs.items())
+        )
+    return False
 
 
 def _partial_name(target: Path, ending: str) -> Path:
@@ -146,13 +169,21 @@ def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[byte
 
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
-    """A free name beside `target`; what the block makes there takes its place. Raises: Misconfigured, Full."""
+    """A free name beside `target`; what the block makes there takes its place.
+
+    Raises: Misconfigured, Full, Conflict (another process uses that name).
+    """
     partial = _partial_name(target, PARTIAL)
     with writing_to(target):
         partial.unlink(missing_ok=True)
         try:
             yield partial
-            partial.replace(target)
+            try:
+                partial.replace(target)
+            except FileNotFoundError:
+                if os.path.lexists(partial) and _NO_WINDOWS_NAME.search(target.name):
+                    raise
+                raise Conflict(f"another get is fetching {target}", "when it has ended, repeat the command") from None
         finally:
             partial.unlink(missing_ok=True)  # also after a rename between two names of one file, which does nothing
 

@@ -22,7 +22,7 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
+from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
@@ -171,7 +171,7 @@ class _Copy:
                     else:
                         _make_folder(inside)
                         waiting.append((child, inside))
-                except (Full, Misconfigured) as error:
+                except (Conflict, Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
 
     def _note_datastores_elsewhere(self, top: Node) -> None:
@@ -185,7 +185,7 @@ class _Copy:
 
     def _take(self, node: Node, target: Path) -> None:
         """A file or its further name, to be fetched; everything else that is no folder is made at once. Raises:
-        Misconfigured, Full."""
+        Misconfigured, Full, Conflict."""
         if stat.S_ISREG(node.mode):
             if node.link_count > 1 and self._first_names.setdefault(node.ino, target) != target:
                 self._other_names.extend([(node, target)])
@@ -225,6 +225,7 @@ class _Copy:
                     xattrs,
                     progress.of_file(),
                     lambda: self._note_refused(target),
+                    keeps_copy=bool(self._folders),  # one file that is there was not interrupted
                 )
             except CollectiveError as error:
                 self._errors[node.ino] = self._result.failures.add(target, error)
