@@ -10,8 +10,9 @@ from collective.core.address import parse_address
 from collective.health import report
 from collective.health.component_findings import node_findings
 from collective.health.finding import CHECKING
+from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
-from collective.wire import lane_pb2
+from collective.wire import control_pb2, lane_pb2
 
 OFFERED = 10**12
 
@@ -80,3 +81,16 @@ def test_a_silent_node_is_named_with_the_address_that_is_dialled() -> None:
     node = NodeRecord(parse_address("node-02@alice.media.collective"), OFFERED, {}, [], ["127.0.0.1:8003"])
     (found,) = node_findings([node], {}, "", ("", ""))
     assert found.mend.endswith("--lane or a firewall keeps this machine from 127.0.0.1:8003, or its disk hangs")
+
+
+@pytest.mark.parametrize(
+    ("capacity_bytes", "lacks_inodes", "causes"),
+    [(OFFERED, False, []), (1, False, ["snapshot"]), (1, True, ["inodes"])],
+)
+def test_a_full_home_names_the_causes_that_can_apply(
+    capacity_bytes: int, lacks_inodes: bool, causes: list[str]
+) -> None:
+    nodes = NodeDirectory(Mock(), Mock())
+    request = control_pb2.RegisterNodeRequest(federated_address="node-01@alice.media.collective", capacity=OFFERED)
+    nodes.register(request).status = lane_pb2.NodeStatusReply(capacity_bytes=capacity_bytes, lacks_inodes=lacks_inodes)
+    assert [cause for cause in ("snapshot", "inodes") if cause in nodes._full(1, 0).hint] == causes

@@ -37,6 +37,9 @@ def test_only_what_is_not_stored_yet_needs_room(alice: Home, tmp_path: Path) -> 
     refused = alice.run("put", film, "/media/other")
     assert refused.code != 0
     assert "the storage of this home is full" in refused.err
+    assert "--overflow" in refused.err
+    alice.ok("datastore", "set", "/media", "--overflow")
+    assert "overflow is on" in alice.run("put", film, "/media/other").err
 
 
 @needs_mount

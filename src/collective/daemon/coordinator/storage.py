@@ -7,6 +7,7 @@ from functools import partial
 
 from collective.catalog import DataStore
 from collective.catalog.datastores import MADE_AT
+from collective.catalog.retention.overflow import overflows
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.own_disks import disk_reader
@@ -100,6 +101,7 @@ class Storage:
             self.deletion.soon,
         )
         nodes.when_full = self._need_room
+        nodes.has_overflow = lambda: any(map(overflows, catalog.reader.own_datastores()))
 
     def handlers(self) -> Mapping[str, Handler]:
         """By method."""

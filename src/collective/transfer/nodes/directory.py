@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from collective.chunks import CandidateNode, rank_nodes
 from collective.chunks.disk import whole_disk_error
 from collective.core.address import parse_address
+from collective.core.disk_errors import INODES_HINT
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.layout import TAG_BYTES, segment_count
 from collective.core.observe import Observer
@@ -91,6 +92,8 @@ class NodeDirectory:
         """By address: why a node said that it cannot open its storage, and the remedy; until it registers."""
         self.when_full: Callable[[int], None] = lambda needed_bytes: None
         """Called when so much does not fit: released chunks can then be deleted before their day is over."""
+        self.has_overflow: Callable[[], bool] = lambda: False
+        """Whether an own DataStore has `--overflow`."""
         self.promised_bytes: Callable[[], int] = lambda: 0
         """What mounts have taken in and the nodes will have to store: it is not free for other uses."""
 
@@ -198,13 +201,26 @@ class NodeDirectory:
         """Note that so much does not fit; the error for it."""
         self._refused_bytes = needed_bytes
         self.when_full(needed_bytes)
-        reserves = [node.status.reserve_bytes for node in self._nodes.values() if node.status is not None]
-        stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
         return Full(
             f"the storage of this home is full{self._except_draining()}: {format_shortfall(needed_bytes, free_bytes)}",
-            f"free what was removed (`collective trash empty`), make room on its disk{stays}, raise --storage, add a"
-            " node, or let old files move to other homes within minutes (`collective datastore set PATH --overflow`)",
+            self._room_hint(),
         )
+
+    def _room_hint(self) -> str:
+        answering = [(node, node.status) for node in self.all() if node.status is not None]
+        for node, status in answering:
+            if status.lacks_inodes:
+                return f"no inodes are left on the disk of {node.address.local_part}: {INODES_HINT}"
+        reserves = [status.reserve_bytes for _, status in answering]
+        stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
+        hint = f"free what was removed (`collective trash empty`), make room on its disk{stays}, raise --storage"
+        if self.has_overflow():
+            hint += ", or add a node; overflow is on and may make room within minutes (see `collective status`)"
+        else:
+            hint += ", add a node, or let old files move to other homes (`collective datastore set PATH --overflow`)"
+        if any(status.capacity_bytes < node.capacity_bytes for node, status in answering):  # the disk is the limit
+            hint += "; deleting frees no space while a btrfs or ZFS snapshot has the files"
+        return hint
 
     def _except_draining(self) -> str:
         """For errors: a node that is being emptied may well answer and have room."""
