@@ -20,7 +20,7 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.late_files import adopt_late_files, late_folder_name
 from collective.catalog.purge import awaited_adopter, purge
 from collective.catalog.rights import revoke
-from collective.core.errors import Conflict
+from collective.core.errors import Conflict, Refused
 from collective.health.orphaned_datastores import late_file_findings
 from collective.transfer.api.control import ControlService
 from collective.wire import control_pb2
@@ -185,3 +185,13 @@ def test_nor_does_the_first_one(world) -> None:
         list(adopt_datastore(world.bob.writer, replace(world.old, store_number=999), b"/media", 0.0))
     world.adopt(world.bob)
     assert read(world.carol, b"/media/films/list") == b"small"
+
+
+async def test_adopting_again_without_the_former_owner_names_the_command_that_works(world) -> None:
+    put(world.alice, b"/media/note", b"late")
+    world.adopt_without()
+    world.come_back()
+    request = control_pb2.AdoptDataStoreRequest(path=b"/media")
+    with pytest.raises(Refused) as refused:
+        await ControlService(world.bob, Mock()).adopt_datastore(Mock(), request)
+    assert refused.value.hint.endswith(f"collective datastore adopt /media@{ALICE}")

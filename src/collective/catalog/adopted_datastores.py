@@ -174,7 +174,11 @@ def keep_old_keys(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
 def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
     reader, shown, whose = writer.reader, path_text(old.path), member_identity(old.owner)
     if old.owner == writer.own_domain:
-        raise Refused(f"{shown} is a DataStore of yours")
+        hint = ""
+        if adopted := reader.find_store(old.adopts):
+            address = quote(f"{path_text(adopted.path)}@{adopted.owner}")
+            hint = f"to take files that arrived late, name its former owner: collective datastore adopt {address}"
+        raise Refused(f"{shown} is a DataStore of yours", hint)
     if old.owner not in reader.removed_members():
         raise Refused(
             f"{whose} is a member, and {shown} stays that member's DataStore",
