@@ -186,6 +186,7 @@ async def test_whoever_fills_the_cache_hears_that_its_disk_took_nothing(
     cache.keep_pages(b"name", b"public", b"sealed")
     await cache.has_written(0)
     assert isinstance(cache.failure, Full)
+    assert str(tmp_path) in cache.trouble
     cache.close()
 
 

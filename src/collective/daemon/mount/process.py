@@ -318,6 +318,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
             "limit_bytes": settings.disk_cache_bytes,
             "read_bytes": cache.read_bytes,
             "lacks_room": cache.lacks_room,
+            "trouble": cache.trouble,
         },
         "reads": parts.reader.statistics.reads,
         "reads_from_memory": parts.reader.statistics.reads - parts.reader.statistics.waited,

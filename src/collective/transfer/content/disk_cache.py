@@ -146,6 +146,11 @@ class DiskCache:
         """Whether the disk had no room for anything when it was looked at last."""
         return self._room.is_closed
 
+    @property
+    def trouble(self) -> str:
+        """Why the last write failed; empty if it did not."""
+        return self.failure.message if self._is_failing and self.failure else ""
+
     async def has_written(self, left_bytes: int = QUEUE_BYTES // 4) -> None:
         """Return when at most so much waits to be written. By default the queue then takes all that `warm` has under
         way."""
