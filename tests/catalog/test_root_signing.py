@@ -151,3 +151,33 @@ def test_a_database_is_lost_after_a_deputy_took_over(tmp_path: Path, name: str) 
     admit(federation, "bob", "fred")
     federation.exchange("zoe", "bob", "carol")
     assert member_list(federation.catalogs["zoe"]) == {"zoe", "bob", "carol", "erin", "fred"}
+
+
+def remove(federation: TestFederation, name: str, member: str) -> None:
+    federation.catalogs[name].writer.publish_root(feed_pb2.RemoveMember(member_domain=f"{member}.{FEDERATION}"))
+
+
+@pytest.mark.parametrize("others", [("carol",), ("bob", "carol")])
+def test_a_take_over_does_not_undo_the_removal_of_the_deputy(tmp_path: Path, others: tuple[str, ...]) -> None:
+    """carol missed the removal and passes his epoch on; he may never be there to sign the removal again."""
+    federation = make(tmp_path, ("zoe", "bob", "carol"), ("bob",))
+    remove(federation, "zoe", "bob")
+    go_on(federation, "bob")
+    federation.exchange("bob", "carol")
+    federation.exchange(*others, "zoe")
+    for name in ("zoe", "carol"):
+        reader = federation.catalogs[name].reader
+        assert reader.removed_members() == {f"bob.{FEDERATION}"}
+        assert reader.root_state().signer == f"zoe.{FEDERATION}"
+
+
+def test_a_founder_who_was_removed_in_turn_takes_nothing_back(tmp_path: Path) -> None:
+    federation = make(tmp_path, ("zoe", "bob", "carol"), ("bob",))
+    zoe, bob, _ = federation.catalogs.values()
+    remove(federation, "zoe", "bob")
+    go_on(federation, "bob")
+    remove(federation, "bob", "zoe")
+    for entry in bob.writer.entries_after(bob.writer.root_feed_id, 0):
+        zoe.receiver.receive(entry)
+    federation.exchange("zoe")
+    assert zoe.reader.root_state().signer == bob.own_domain

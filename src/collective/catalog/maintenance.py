@@ -20,6 +20,7 @@ def maintain(writer: FeedWriter, now: float) -> bool:
 def maintain_feeds(writer: FeedWriter, now: float) -> bool:
     """Epochs and returned operations. `now` in seconds since 1970."""
     changed = new_epochs.open_epochs(writer) or root_signing.settle_rivals(writer)
+    changed = root_signing.depose_removed_signer(writer) or changed
     return replay(writer, now) or changed
 
 

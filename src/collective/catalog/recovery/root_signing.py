@@ -2,6 +2,7 @@
 
     founder signs --`take_over`--> a deputy opens the next epoch and signs --> the founder returns and follows it
     two deputies opened epochs with one number --`settle_rivals`--> whose domain sorts first opens the next, on its own
+    an epoch supersedes its opener's removal --`depose_removed_signer`--> a home that signed before opens the next
 
 What the others had signed meanwhile comes back as superseded entries, and is signed again (recovery/reapply).
 """
@@ -12,7 +13,7 @@ from dataclasses import replace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from collective.catalog.entries.entry import parse_body, parse_entry
+from collective.catalog.entries.entry import decode, parse_body, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.core.errors import Misconfigured, NotFound, Refused
@@ -60,6 +61,22 @@ def take_over(writer: FeedWriter, key: Ed25519PrivateKey) -> None:
     writer.own = replace(writer.own, root_key=key)
     with writer.database.change():
         open_epoch(writer, writer.root_feed_id)
+
+
+def depose_removed_signer(writer: FeedWriter) -> bool:
+    """Take over from a home whose removal was rolled back here, and which may never sign it again; whether it did."""
+    if writer.own.root_key is None or writer.writes("root", ""):
+        return False
+    root, signer = writer.root_feed_id, writer.reader.root_state().signer
+    entries = writer.database.column("SELECT entry FROM abandoned WHERE feed_id = ? AND NOT replayed", root)
+    bodies = (decode(feed_pb2.RootBody, parse_entry(raw).public_part) for raw in entries)
+    if not any(one.remove_member.member_domain == signer for body in bodies for one in body.operations):
+        return False
+    if writer.own_domain not in writer.reader.active_members() or writer.unverified_feeds() or writer.is_forked(root):
+        return False
+    take_over(writer, writer.own.root_key)
+    writer.observer.warning("root.taken_over", before=signer)
+    return True
 
 
 def settle_rivals(writer: FeedWriter) -> bool:
