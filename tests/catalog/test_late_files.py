@@ -19,19 +19,23 @@ from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.late_files import adopt_late_files, late_folder_name
 from collective.catalog.purge import awaited_adopter, purge
+from collective.catalog.retention import release
 from collective.catalog.rights import revoke
 from collective.core.errors import Conflict, Refused
 from collective.health.orphaned_datastores import late_file_findings
 from collective.transfer.api.control import ControlService
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 
 class LateWorld(World):
-    def adopt_without(self, name: str = "carol") -> None:
-        """bob adopts while the only home with alice's last entries is off."""
+    def remove_without(self, name: str = "carol") -> None:
+        """alice is removed while the only home with her last entries is off."""
         self.federation.exchange("alice", name)
         self.off = {name: self.federation.catalogs.pop(name)}
         self.remove_alice()
+
+    def adopt_without(self, name: str = "carol") -> None:
+        self.remove_without(name)
         self.new = self.adopt(self.bob)
         self.top = b"/media/" + late_folder_name(self.old, self.new)
         assert not list(late_file_findings(self.bob.writer))
@@ -195,3 +199,86 @@ async def test_adopting_again_without_the_former_owner_names_the_command_that_wo
     with pytest.raises(Refused) as refused:
         await ControlService(world.bob, Mock()).adopt_datastore(Mock(), request)
     assert refused.value.hint.endswith(f"collective datastore adopt /media@{ALICE}")
+
+
+def remove(home: Catalog, path: bytes) -> None:
+    commit_path(home, operation_id(), control_pb2.RemovePath(path=path, recursive=True), "")
+
+
+def empty_trash(home: Catalog) -> None:
+    (store,) = home.reader.own_datastores()
+    assert release.release_ended(home.writer, store.feed_id, release.Rule(release.ALL_OF_THEM), 0).contents
+
+
+async def test_a_late_release_takes_no_adopted_file_and_brings_none_back(world) -> None:
+    (late,) = put_versions(world.alice, world.old.feed_id, 1, [ALICE, CAROL])
+    for film in (world.films[0], late):
+        remove(world.alice, b"/media/" + film.hex().encode())
+    empty_trash(world.alice)
+    world.adopt_without("dave")
+    before = tree_of(world.carol)
+    world.come_back()
+    assert "no file" in await world.follow_hint()
+    assert tree_of(world.carol) == before
+    assert world.carol.reader.holders(world.new.feed_id, world.films[0]) == [CAROL]
+
+
+async def test_a_successor_adopts_what_a_thief_may_have_written_only_on_request(world) -> None:
+    world.alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=ALICE, successor=BOB))
+    world.federation.sync()
+    put(world.alice, b"/media/late")
+    world.remove_without()
+    service = ControlService(world.bob, Mock())
+    await service.adopt_inherited()
+    remove(world.bob, b"/media/films")
+    before = tree_of(world.bob).keys()
+    world.come_back()
+    await service.adopt_inherited()
+    assert tree_of(world.bob).keys() == before
+    await world.follow_hint()
+    folder, file = sorted(tree_of(world.bob).keys() - before)
+    assert file == folder + b"/late"
+
+
+def adopt_while_entries_arrive(world: LateWorld) -> None:
+    """They come when the names of the top folder are copied."""
+    world.remove_without()
+    steps = adopt_datastore(world.bob.writer, world.bob.reader.store(world.old.feed_id), b"/media", 0.0)
+    next(steps)
+    next(steps)
+    world.come_back()
+    list(steps)
+    world.federation.sync()
+
+
+def test_a_file_that_moves_into_a_copied_folder_is_adopted(world) -> None:
+    commit_path(
+        world.alice, operation_id(), control_pb2.MovePath(source=b"/media/films/list", destination=b"/media/a"), ""
+    )
+    adopt_while_entries_arrive(world)
+    assert read(world.carol, b"/media/a") == b"small"
+
+
+def test_grants_keep_their_folders_when_the_datastore_is_renamed_during_an_adoption(world) -> None:
+    datastores.grant(world.alice.writer, b"/media/films", [feed_pb2.DELETE], f"carol@{FEDERATION}")
+    datastores.rename_datastore(world.alice.writer, b"/media", b"/m")
+    adopt_while_entries_arrive(world)
+    (new,) = world.bob.reader.own_datastores()
+    assert {one.path for one in world.bob.reader.grants(new.feed_id)} == {b"/media", b"/media/films"}
+
+
+@pytest.mark.parametrize("change", [remove, put])
+async def test_a_late_content_that_the_adopter_had_and_dropped_stays_away(world, change) -> None:
+    put(world.alice, b"/media/films/late", b"late")
+    adopt_while_entries_arrive(world)
+    change(world.bob, b"/media/films/late")
+    assert "no file" in await world.follow_hint()
+
+
+async def test_a_late_content_comes_although_the_adopter_removed_an_earlier_one(world) -> None:
+    put(world.alice, b"/media/films/list", b"SMALL")
+    world.adopt_without()
+    remove(world.bob, b"/media/films")
+    world.come_back()
+    await world.follow_hint()
+    assert read(world.bob, world.top + b"/films/list") == b"SMALL"

@@ -52,10 +52,14 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     """
     with writer.database.change():
         new = _begun(writer, old) or _begin(writer, old, path, now)
-    for _ in chain([None], TreeCopier(writer, old, new).all()):
-        yield
-        check_undisturbed(writer, old, new)
+    copied = None
+    while (feed := writer.reader.feed(old.feed_id)) != copied:  # a late entry may move a file into a copied folder
+        for _ in chain([None], TreeCopier(writer, old, new).all()):
+            yield
+            check_undisturbed(writer, old, new)
+        copied = feed
     with writer.database.change():
+        old = writer.reader.store(old.feed_id)  # a late entry may have renamed it, and moved its grants
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
         writer.publish(definition)

@@ -24,12 +24,13 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.wire import feed_pb2
 
 # whether the inodes o and n have the same file type and content
 _ALIKE = "(o.mode >> 12, o.content, o.symlink_target) IS (n.mode >> 12, n.content, n.symlink_target)"
 # Without copies of contents that the adopter has deleted for good, and files that their writer has sent to him too.
 _LATE_FILES = (
-    "SELECT number FROM inodes o WHERE store = ? AND content_change >= ?"
+    "SELECT number, content FROM inodes o WHERE store = ? AND content_change >= ?"
     " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.feed_id = ? AND v.version_id = o.version_id AND v.released)"
     f" AND NOT EXISTS (SELECT 1 FROM inodes n WHERE n.store = ? AND n.number = o.number AND {_ALIKE})"
     " AND number > ? ORDER BY number"
@@ -66,7 +67,8 @@ def adopt_late_files(writer: FeedWriter, old: DataStore, new: DataStore) -> Iter
     check_undisturbed(writer, old, new)
     for rows in writer.database.batches(_LATE_FILES, *values, after=(0,), size=NAMES_AT_ONCE):
         with writer.database.change():
-            _LateCopier(writer, old, new).copy([number for (number,) in rows])
+            if files := [number for number, raw in rows if not _was_dropped(writer, new, number, raw)]:
+                _LateCopier(writer, old, new).copy(files)
         yield
         check_undisturbed(writer, old, new)
     with writer.database.change():
@@ -74,6 +76,14 @@ def adopt_late_files(writer: FeedWriter, old: DataStore, new: DataStore) -> Iter
         definition.first_late_seq = feed.opened_seq + 1
         writer.publish(definition)
         want_pages(writer)
+
+
+def _was_dropped(writer: FeedWriter, new: DataStore, number: int, content: bytes | None) -> bool:
+    """Whether the adopter had the inode with that content, and has replaced or removed it."""
+    late = feed_pb2.Content.FromString(content or b"")
+    rows = writer.database.column("SELECT content FROM history WHERE store = ? AND inode = ?", new.store_number, number)
+    earlier = (feed_pb2.Content.FromString(raw or b"") for raw in rows)
+    return any((one.version_id, one.inline) == (late.version_id, late.inline) for one in earlier)
 
 
 @dataclass
