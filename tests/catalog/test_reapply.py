@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from catalog.test_root_signing import admit
 from support.catalogs import TestFederation, a_layout, commit_path, operation_id, put, put_film, tree_of
 
 from collective.catalog import Catalog, datastores, holdings, maintenance
 from collective.catalog.deleted_datastores import delete_datastore
+from collective.catalog.feeds.rollback_check import compare_head
+from collective.catalog.recovery.late_answers import note_late_answer
+from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.catalog.retention import release
@@ -19,6 +23,7 @@ from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.core.errors import Misconfigured
+from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -265,3 +270,74 @@ def test_an_unknown_datastore_holds_up_neither_the_recovery_nor_later_starts(fed
     writer = federation.restart("alice").writer
     assert not writer.unverified_feeds()
     assert any(CAROL in reason for reason in deletion_waits_for(writer))
+
+
+@pytest.mark.parametrize("asker", ["alice", "bob"])
+async def test_a_member_returns_a_datastore_before_it_has_the_definition_again(
+    federation: TestFederation, asker: str
+) -> None:
+    """To its owner alone. Her request may overtake the definition, and an empty answer would end the recovery."""
+    with lost(federation) as alice:
+        photos = datastores.create_datastore(alice.writer, b"/photos", 0, 0, {}).feed_id
+        put(alice, b"/photos/one")
+    federation.exchange("alice", "bob")
+    federation.pull_from("alice", "carol")
+    federation.exchange("alice", "bob")
+    home, carol = federation.catalogs[asker], federation.catalogs["carol"]
+    assert carol.reader.find_store(photos) is None
+    calls = Mock(
+        call_by_data=AsyncMock(return_value=None),
+        stream=lambda domain, name, request, *_: EntryServer(carol).follow(home.own_domain, request),
+    )
+    taker = EntryTaker(home, calls, AsyncMock(), AsyncMock())
+    assert (await taker.pull(CAROL, None if asker == "alice" else [photos])).complete
+    assert (home.reader.head(photos) == carol.reader.head(photos)) == (asker == "alice")
+
+
+@pytest.mark.long
+def test_a_datastore_that_was_given_up_gets_an_epoch_in_a_later_recovery(federation: TestFederation) -> None:
+    """The second backup is from before its return. bob has its definition, and carol alone its entries."""
+    with lost(federation) as alice:
+        datastores.create_datastore(alice.writer, b"/photos", 0, 0, {})
+    federation.exchange("alice", "bob")
+    with lost(federation) as alice:
+        federation.exchange("alice", "carol")
+        federation.pull_from("bob", "alice")
+        federation.exchange("alice", "carol")
+        put(alice, b"/photos/one")
+        bob, feed = federation.catalogs["bob"], alice.writer.own_member_feed()
+        for entry in alice.writer.entries_beyond(feed, bob.reader.heads()[feed]):
+            bob.receiver.receive(entry)
+    with meanwhile(federation) as alice:
+        put(alice, b"/photos/two")
+    assert {b"/photos/one", b"/photos/two"} <= tree_of(alice).keys()
+
+
+def test_a_loss_that_only_a_separate_node_shows_is_reported_and_settled(federation: TestFederation, media) -> None:
+    """The coordinator's whole disk was restored, with the heads beside the database."""
+    alice = federation.catalogs["alice"]
+    kept, unknown = alice.reader.head(media).position(), bytes(32)
+    kept.seq += 1
+    for feed in (media, unknown):
+        assert compare_head(alice.writer, feed, kept)
+    federation.exchange("alice", "bob", "carol")
+    assert set(feeds_with_lost_entries(alice.reader, 0)) == {media, unknown}
+    assert not compare_head(federation.restart("alice").writer, unknown, kept)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_deletion_waits_for_an_excused_member_whose_admission_was_lost(
+    federation: TestFederation, returns: bool
+) -> None:
+    old = federation.saved_database("alice")
+    dave = federation.add("dave", sync=False).own_domain
+    alice = federation.restart("alice", old, "dave")
+    federation.exchange("alice", "bob", "carol")
+    assert not alice.writer.unverified_feeds()
+    assert dave in str(deletion_waits_for(alice.writer))
+    if returns:
+        note_late_answer(alice.writer, dave)
+    else:
+        admit(federation, "alice", "dave")
+        alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=dave))
+    assert not deletion_waits_for(alice.writer)

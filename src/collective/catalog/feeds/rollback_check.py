@@ -53,6 +53,7 @@ class Responses:
         self.present_heads: Callable[[], Mapping[str, Mapping[bytes, tuple[int, int]]]] = dict
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
+        self.node_heads: dict[bytes, feed_pb2.Position] = {}  # of separate nodes, past those beside the database
         self.returned: set[bytes] = set()  # store feeds whose definitions came back before their entries
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
@@ -92,6 +93,7 @@ def compare_head(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) ->
     is_unverified = _compare(writer, feed_id, kept)
     if is_unverified and (beside is None or (kept.epoch_number, kept.seq) > (beside.epoch_number, beside.seq)):
         writer.heads_kept.forget_contacts()  # what lies beside the database is as old
+        writer.member_responses.node_heads[feed_id] = kept
     return is_unverified
 
 

@@ -24,9 +24,10 @@ def note_unanswered(writer: FeedWriter, domains: Iterable[str]) -> None:
 
 
 def unanswered(writer: FeedWriter) -> list[str]:
-    """Members, removed ones apart, that have not answered since the last epoch that was opened without them."""
+    """Members, removed ones apart, that have not answered since the last epoch that was opened without them. The
+    admission of one may be among the lost entries."""
     rows = writer.database.rows(
-        "SELECT u.domain FROM unanswered u JOIN members m USING (domain) WHERE NOT m.removed ORDER BY u.domain"
+        "SELECT domain FROM unanswered EXCEPT SELECT domain FROM members WHERE removed ORDER BY domain"
     )
     silent = never_connected(writer) if rows else set()
     return [domain for (domain,) in rows if domain not in silent]

@@ -12,7 +12,8 @@ from collective.wire import feed_pb2
 
 def note_lost_entries(writer: FeedWriter, feed_id: bytes) -> None:
     """Compare a recovered feed with its kept head, before a new epoch replaces that. Inside a change."""
-    head, kept = writer.reader.head(feed_id), writer.heads_kept.newest(feed_id)
+    head = writer.reader.head(feed_id)
+    kept = writer.member_responses.node_heads.pop(feed_id, None) or writer.heads_kept.newest(feed_id)
     if feed_id != writer.root_feed_id and kept and (kept.epoch_number, kept.seq) > (head.epoch_number, head.seq):
         key = f"lost_entry {feed_id.hex()} {kept.SerializeToString().hex()}"
         writer.database.execute("INSERT OR IGNORE INTO meta VALUES (?, ?)", key, int(writer.clock.wall()))

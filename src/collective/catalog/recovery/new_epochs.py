@@ -25,7 +25,8 @@ def open_epochs(writer: FeedWriter) -> bool:
     if any(_lacks_tree(writer, feed_id) for feed_id in own):
         return False  # a change would be judged by a tree that is not all there
     with writer.database.change():
-        unverified = filter(writer.is_unverified, own)
+        # the definition of a DataStore that was given up may have come back with the member feed
+        unverified = [feed for feed in own if writer.is_unverified(feed) or writer.reader.feed(feed) is None]
         stopped = writer.member_responses.stopped
         opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
         writer.database.execute_many(

@@ -52,13 +52,15 @@ class EntryServer:
         await asyncio.to_thread(contacts.note_contact, self._catalog.writer, member_domain)
         self._catalog.writer.member_responses.note_heads(member_domain, request.heads)
         asked = self._may_follow(member_domain) if request.all_feeds else set(their_heads)
-        feeds = self._catalog.reader.in_dependency_order(asked)
+        # also without a definition here: the owner's request may overtake the one that she has signed again
+        owned = self._stores_of(member_domain) & their_heads.keys()
+        feeds = self._catalog.reader.in_dependency_order(asked | owned)
         after = request.after
         if after.feed_id in feeds:  # else it may not be followed any more: all that is lacking once more
             feeds = feeds[feeds.index(after.feed_id) + (not after.HasField("head")) :]
         for feed_id in feeds:
             theirs = after.head if feed_id == after.feed_id else their_heads.get(feed_id)
-            while feed_id in self._may_follow(member_domain):
+            while feed_id in self._may_follow(member_domain) or feed_id in self._stores_of(member_domain):
                 # in a thread: what is read from the disk may take a while
                 offer, entries = await asyncio.to_thread(self._beyond, feed_id, theirs, request.entries_only)
                 if offer is not None:
@@ -81,6 +83,10 @@ class EntryServer:
         return None, self._catalog.writer.entries_beyond(
             feed_id, theirs, max_bytes=REPLY_BYTES, max_entries=REPLY_ENTRIES
         )
+
+    def _stores_of(self, member_domain: str) -> set[bytes]:
+        query = "SELECT f.feed_id FROM feeds f JOIN members ON domain = owner WHERE kind = 'store' AND owner = ?"
+        return set(self._catalog.database.column(f"{query} AND NOT removed", member_domain))
 
     def _may_follow(self, member_domain: str) -> set[bytes]:
         """Except the feeds of members whose admission was rolled back: the asker could not verify them."""
@@ -168,6 +174,8 @@ class EntryTaker:
         if feeds is None:  # we send a former follower no head, so it would offer its snapshot without end
             bases = self._bases.get(domain, {})
             heads += [feed_pb2.FeedHead(feed_id=feed, head=bases[feed]) for feed in bases.keys() - theirs]
+            lacking = {store.feed_id for store in self.catalog.reader.own_datastores()} - here.keys()
+            heads += [feed_pb2.FeedHead(feed_id=feed, head=nothing) for feed in sorted(lacking)]
         request = control_pb2.FollowRequest(
             heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
         )
