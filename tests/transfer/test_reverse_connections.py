@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import tracemalloc
 from collections.abc import AsyncIterator
+from itertools import permutations
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from simulation.loop import VirtualLoop
 from support.clocks import ManualClock
 from support.homes import wait_for
 
@@ -24,7 +27,7 @@ from collective.net.data import arrivals as arrivals_module
 from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
-from collective.net.data.silence import report_of
+from collective.net.data.silence import SILENT_SECONDS, report_of
 from collective.net.paths import connector
 from collective.net.paths.hole_punching import receive_address
 from collective.transfer.peers import reverse_client, reverse_server
@@ -151,7 +154,7 @@ async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataP
 
 async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> None:
     """carol asks, bob is called back, and what either says reaches the other; the end does too."""
-    alice.pace = AsyncMock(bytes_per_second=10_000)
+    alice.pace = AsyncMock(bytes_per_second=10_000, side_effect=lambda wanted: min(wanted, 1000))
     line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
@@ -168,9 +171,27 @@ async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> Non
         while part := await received(hers, 5000):
             rest += part
         assert rest == bytes(5000)
-    portions = [call.args[0] for call in alice.pace.await_args_list]
-    assert sum(portions) == len(HELLO) + len(b"welcome") + 5000
-    assert max(portions) <= 1000, "other connections wait a tenth of a second at most"
+    wanted = [call.args[0] for call in alice.pace.await_args_list]
+    assert wanted == [len(HELLO), len(b"welcome"), 5000, 4000, 3000, 2000, 1000]
+
+
+@pytest.mark.long
+async def test_nine_homes_with_two_mounts_each_are_joined(port: DataPort, alice: ReverseServer) -> None:
+    """Eight connections from each to each other one."""
+    members = [f"home-{number}.media.collective" for number in range(9)]
+    lines = {member: BobsConnection(port) for member in members}
+    for member, line in lines.items():
+        await alice.wait(caller(f"coord@{member}", line), lane_pb2.WaitRequest())
+    tracemalloc.start()
+    try:
+        for asker, member in [*permutations(members, 2)] * 8:
+            asked = lane_pb2.OpenLineRequest(member=member, port=lane_pb2.LINE_DATA)
+            reply = await alice.forward(caller(f"coord@{asker}"), asked)
+            await port.connect(greeting(reply.token) + HELLO)
+            assert await received(lines[member].opened[-1], 100) == HELLO
+        assert tracemalloc.get_traced_memory()[0] < 20 << 20
+    finally:
+        tracemalloc.stop()
 
 
 async def test_a_half_closed_connection_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,18 +285,22 @@ async def test_a_tunnel_leads_only_to_a_registered_node(port: DataPort, alice: R
         await alice.open_tunnel(carol, lane_pb2.OpenTunnelRequest(node_address=node))
 
 
-async def test_forwarding_keeps_to_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten seconds' worth takes ten seconds, however many lines share them."""
-    clock = ManualClock()
+@pytest.mark.parametrize("count", [1, 4, 72])
+def test_forwarding_keeps_to_its_rate_and_no_connection_seems_silent(count: int) -> None:
+    async def share() -> None:
+        now = asyncio.get_running_loop().time
+        pace, began = RateLimiter(1_000_000, Mock(monotonic=now)), now()
 
-    async def sleep(seconds: float) -> None:
-        clock.advance(seconds)
+        async def send(left_bytes: int) -> None:
+            while left_bytes:
+                async with asyncio.timeout(SILENT_SECONDS):
+                    left_bytes -= await pace(left_bytes)
 
-    monkeypatch.setattr(reverse_server.asyncio, "sleep", sleep)
-    pace = RateLimiter(1_000_000, clock)
-    for _ in range(100):
-        await pace(100_000)
-    assert 9 < clock.monotonic() <= 10
+        await asyncio.gather(*(send(5_000_000 // count) for _ in range(count)))
+        assert 4.5 < now() - began < 5.1
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(share())
 
 
 async def test_a_home_opens_only_its_own_ports() -> None:

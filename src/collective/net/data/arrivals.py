@@ -19,7 +19,7 @@ from collective.core.errors import Full, Unreachable
 
 TOKEN_BYTES = 16
 MARK = b"\0line 1\0"
-EXPECTED_AT_ONCE = 16  # of one member; each is a moment between a question and its connection
+EXPECTED_AT_ONCE = 64  # of one member: after its start it dials all others in two ways, and they dial it
 ARRIVAL_SECONDS = 8.0
 
 

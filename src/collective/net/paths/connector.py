@@ -113,25 +113,22 @@ class Connector:
                 await join(arrived, opened)
 
 
-async def join(
-    one: socket.socket,
-    other: socket.socket,
-    pace: Callable[[int], Awaitable[None]] | None = None,
-    portion_bytes: int = JOINED_BYTES,
-) -> None:
+async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], Awaitable[int]] | None = None) -> None:
     """Carry bytes both ways until both sides have ended. Closes neither. Raises: OSError, also when only one side ends.
 
-    `pace` is awaited with the size of each portion before that is sent on.
+    `pace` gets the number of bytes that wait, and returns how many may be sent on. An idle connection holds no buffer.
     """
 
     async def carry(source: socket.socket, sink: socket.socket) -> None:
-        loop, buffer = asyncio.get_running_loop(), memoryview(bytearray(portion_bytes))
+        loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):  # with Nagle's algorithm the end of an answer waits for an acknowledgement
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while got := await loop.sock_recv_into(source, buffer):
-            if pace is not None:
-                await pace(got)
-            await loop.sock_sendall(sink, buffer[:got])
+        while rest := memoryview(await loop.sock_recv(source, JOINED_BYTES)):
+            while rest:
+                size_bytes = await pace(len(rest)) if pace else len(rest)
+                await loop.sock_sendall(sink, rest[:size_bytes])
+                rest = rest[size_bytes:]
+            rest.release()
         sink.shutdown(socket.SHUT_WR)
         if deadline.when() is None:
             deadline.reschedule(loop.time() + LINGER_SECONDS)

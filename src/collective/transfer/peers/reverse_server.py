@@ -38,16 +38,18 @@ from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
-from collective.net.paths.connector import JOINED_BYTES, Connect, join
+from collective.net.paths.connector import Connect, join
 from collective.net.paths.hole_punching import send_address
 from collective.net.racing import first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
 
 CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its reverse connection anew first
-CONNECTIONS_PER_MEMBER = 24  # joined at once for one asker: gRPC, and a few data connections to each of some members
-CONNECTIONS = 128
-PORTION_SECONDS = 0.05  # of one connection's turn at the rate: one that waits for a second counts as silent
+# Joined at once for one asker. Its coordinator has up to four to each other home, and each mount two.
+CONNECTIONS_PER_MEMBER = 192
+CONNECTIONS = 2048
+TURN_SECONDS = 0.05  # of one connection at the rate, at most
+ROUND_SECONDS = 0.15  # for the turns of all: a connection that waits for a second counts as silent
 SMALLEST_BURST_BYTES = 256 << 10
 _BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)
 _Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker's connection, and the member's
@@ -68,14 +70,22 @@ class RateLimiter:
         self.bytes_per_second = bytes_per_second
         self._clock = clock
         self._free_at = 0.0
+        self._waiting = 0
 
-    async def __call__(self, size_bytes: int) -> None:
-        """Wait until so many bytes may be sent on."""
+    async def __call__(self, wanted_bytes: int) -> int:
+        """Wait for a turn; how many of the bytes may be sent on."""
+        turn_seconds = min(TURN_SECONDS, ROUND_SECONDS / (self._waiting + 1))
+        size_bytes = min(wanted_bytes, math.ceil(self.bytes_per_second * turn_seconds))
         now = self._clock.monotonic()
         burst_seconds = SMALLEST_BURST_BYTES / self.bytes_per_second
         self._free_at = max(self._free_at, now - burst_seconds) + size_bytes / self.bytes_per_second
         if (wait := self._free_at - now) > 0:
-            await asyncio.sleep(wait)
+            self._waiting += 1
+            try:
+                await asyncio.sleep(wait)
+            finally:
+                self._waiting -= 1
+        return size_bytes
 
 
 @dataclass
@@ -161,9 +171,7 @@ class ReverseServer:
         if not self.pace.bytes_per_second:
             raise Refused("this home forwards nothing")
         connect = self._calling_back(request.member, CALL_BACK, lane_pb2.CallBackRequest(port=request.port))
-        portion_bytes = min(JOINED_BYTES, math.ceil(self.pace.bytes_per_second * PORTION_SECONDS))
-        carry = partial(join, pace=self.pace, portion_bytes=portion_bytes)
-        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, carry))
+        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, partial(join, pace=self.pace)))
 
     async def open_tunnel(self, caller: DataCaller, request: lane_pb2.OpenTunnelRequest) -> lane_pb2.OpenLineReply:
         """Carry bytes between the caller and a storage node of this home."""
