@@ -9,10 +9,12 @@ import pytest
 from simulation.loop import VirtualLoop
 
 from collective.core.errors import Refused, Unreachable
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.tasks import end_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.frames import FrameKind, pack_header
 from collective.net.data.limits import DEFAULT_LIMITS
+from collective.net.request_memory import RequestMemory
 
 
 def opened(**options) -> DataConnection:
@@ -137,3 +139,43 @@ async def test_a_closed_connection_keeps_no_buffer_for_short_answers() -> None:
     connection.give_up_short(connection.begin_short(1, b"", b"", Mock()))
     connection.abort(Unreachable("lost"))
     assert not connection._outgoing._short_memory
+
+
+def test_a_request_that_waits_for_memory_keeps_its_connection() -> None:
+    """Nine members send four chunks each to a node whose disk is a minute behind."""
+
+    async def run() -> None:
+        memory, buffered = RequestMemory(), bytearray()
+        shares = [memory.share(f"member-{number}") for number in range(9)]
+        assert not all([share.try_take(MAX_ENCRYPTED_CHUNK_BYTES) for share in shares * 4])  # noqa: C419
+        caller, called = opened(notices_silence=True), opened()
+        called._transport, called._incoming.share = Mock(), shares[-1]
+        caller._side.limits = DEFAULT_LIMITS
+        caller._check()
+        caller._queue.attach(buffered.extend)
+        called._queue.attach(lambda data: feed(caller, data))
+        call = asyncio.create_task(caller.call(1, b"", bytes(MAX_ENCRYPTED_CHUNK_BYTES), timeout_seconds=900))
+        await asyncio.sleep(0.1)
+        feed(called, buffered[:1000])
+        await asyncio.sleep(60)
+        assert not caller.is_closed
+        assert not caller.is_silent
+        shares[0].close()  # there is memory, but the line carries nothing
+        with pytest.raises(Unreachable, match="nothing came"):
+            await call
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(run())
+
+
+async def test_reading_stays_paused_when_the_next_request_waits_for_memory_too() -> None:
+    memory, called, transport = RequestMemory(own_bytes=10, member_bytes=10), opened(), Mock()
+    other = memory.share("bob")
+    other.try_take(10)
+    called._transport, called._incoming.share = transport, memory.share("bob")
+    feed(called, b"".join(pack_header(FrameKind.REQUEST, 1, 1, call_id, 0, 10) + bytes(10) for call_id in (1, 2)))
+    other.close()
+    await asyncio.sleep(0)
+    assert transport.method_calls[-1][0] == "pause_reading"
+    called.connection_lost(None)
+    await called.ended()

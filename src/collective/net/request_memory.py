@@ -55,6 +55,10 @@ class ConnectionShare:
         self._member = member
         self._taken_bytes = 0
 
+    @property
+    def is_waiting(self) -> bool:
+        return self in self._memory.waiting
+
     def try_take(self, size_bytes: int) -> bool:
         """Take so much if there is room."""
         if not self._memory.try_take(self._member, size_bytes):

@@ -389,7 +389,8 @@ class DataConnection(asyncio.BufferedProtocol):
     def _read_on(self) -> None:
         if self._transport is not None and self._reason is None:
             self.buffer_updated(0)
-            self._transport.resume_reading()
+            if self._incoming.share is None or not self._incoming.share.is_waiting:  # else the next body waits
+                self._transport.resume_reading()
 
     def frame_received(self, header: FrameHeader, head: bytes, body: memoryview | None) -> None:
         if self._reason is not None:

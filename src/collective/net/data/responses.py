@@ -110,6 +110,7 @@ class IncomingCalls:
         own member, or was called from here."""
         self._is_granted = False  # memory of the share, for the body that waits
         self._keep_alive_at = math.inf  # finite while the body of a request arrives
+        self._waiting_timer: asyncio.TimerHandle | None = None
 
     @property
     def is_idle(self) -> bool:
@@ -125,6 +126,7 @@ class IncomingCalls:
         self._keep_alive_at = now + KEEP_ALIVE_SECONDS
         if self.share is not None and not self._is_granted and not self.share.try_take(header.body_bytes):
             self.share.take_later(header.body_bytes, partial(self._grant, granted))
+            self._keep_alive_later()
             return None
         self._is_granted = False
         self._admit(header)
@@ -135,6 +137,18 @@ class IncomingCalls:
         if now >= self._keep_alive_at and self._queue.is_free:
             self._keep_alive_at = now + KEEP_ALIVE_SECONDS
             self._queue.send(FrameKind.CANCEL, 0, 0, b"", [])
+
+    def _keep_alive_later(self) -> None:
+        """While a body waits for memory no ping is read: its sender would take the connection for lost."""
+        if self._waiting_timer is None:
+            self._waiting_timer = asyncio.get_running_loop().call_later(KEEP_ALIVE_SECONDS, self._keep_waiting)
+
+    def _keep_waiting(self) -> None:
+        self._waiting_timer = None
+        if self.share is not None and self.share.is_waiting:
+            if self._queue.is_free:
+                self._queue.send(FrameKind.CANCEL, 0, 0, b"", [])
+            self._keep_alive_later()
 
     def _grant(self, granted: Callable[[], None]) -> None:
         self._is_granted = True
