@@ -30,7 +30,7 @@ from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 from support.seeds import seeds
 
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, datastores, holdings, hosted
 from collective.catalog.hosted import hosted_here
 from collective.catalog.retention import release, unneeded_chunks
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
@@ -744,6 +744,26 @@ async def test_a_film_that_lacks_one_chunk_needs_room_for_one(world: World, was_
     other = a_film(world, [ALICE, BOB])
     await world.rounds(world.maker(), 2)
     assert copies_to_send(alice) == [(*other, BOB)]
+
+
+async def test_an_unfinished_copy_is_remembered_while_many_others_arrive(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also where each begins before the last one ends. Only other unfinished copies displace it."""
+    monkeypatch.setattr(hosted, "BEGUN_KEPT", 3)
+    bob = world.federation.catalogs["bob"].writer
+    hosted.note_begun(bob, b"slow", "node")
+    for _ in range(4):
+        a_film(world, [ALICE, BOB])
+        await world.rounds(world.maker(), 1)
+    assert hosted.has_begun(bob, b"slow", "node")
+    for number in range(1, 6):
+        hosted.note_begun(bob, bytes([number]), "node")
+        hosted.forget_begun(bob, [bytes([number - 1])])
+    assert hosted.has_begun(bob, b"slow", "node")
+    for abandoned in (b"one", b"two"):
+        hosted.note_begun(bob, abandoned, "node")
+    assert not hosted.has_begun(bob, b"slow", "node")
 
 
 async def test_a_full_host_gets_few_offers_and_all_copies_soon_after_it_has_room(world: World) -> None:

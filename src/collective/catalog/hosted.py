@@ -6,6 +6,8 @@ tells others how much room is left.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Member
 from collective.catalog.queries.reader import Reader
@@ -13,7 +15,7 @@ from collective.catalog.queries.reader import Reader
 _KEY = "hosted_bytes"
 _HELD_BACK_KEY = "held_back_bytes"
 _BEGUN = "copy_begun "  # then version and node, in `meta`; the value counts up
-BEGUN_KEPT = 256  # large copies whose node is remembered
+BEGUN_KEPT = 256  # unfinished large copies whose node is remembered
 STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
 LEAST_STEP = 200  # … or this part of all that is offered, if that is more
 
@@ -54,8 +56,15 @@ def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
     """A node had room for a large copy, which may take days to arrive."""
     with writer.database.change():
         last = writer.database.value("SELECT max(value) FROM meta WHERE key GLOB ?", f"{_BEGUN}*") or 0
-        writer.database.execute("DELETE FROM meta WHERE key GLOB ? AND value <= ?", f"{_BEGUN}*", last + 1 - BEGUN_KEPT)
         writer.database.set_meta(f"{_BEGUN}{version_id.hex()} {node}", last + 1)
+        older = "SELECT key FROM meta WHERE key GLOB ? ORDER BY value DESC LIMIT -1 OFFSET ?"
+        writer.database.execute(f"DELETE FROM meta WHERE key IN ({older})", f"{_BEGUN}*", BEGUN_KEPT)
+
+
+def forget_begun(writer: FeedWriter, version_ids: Iterable[bytes]) -> None:
+    """These copies are complete, and must not displace a slow one."""
+    for key in (_BEGUN + version_id.hex() for version_id in version_ids):
+        writer.database.execute("DELETE FROM meta WHERE key BETWEEN ? AND ?", f"{key} ", f"{key}!")  # at any node
 
 
 def has_begun(writer: FeedWriter, version_id: bytes, node: str) -> bool:

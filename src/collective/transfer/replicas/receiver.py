@@ -19,7 +19,7 @@ from itertools import chain
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
-from collective.catalog.hosted import has_begun, hosted_here, note_arrived, note_begun
+from collective.catalog.hosted import forget_begun, has_begun, hosted_here, note_arrived, note_begun
 from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import note_deleted
 from collective.chunks import HASH_BYTES, compute_layout_hash, page_name
@@ -269,6 +269,7 @@ class ReplicaReceiver:
             with self.catalog.database.change():
                 if is_hosted:
                     note_arrived(self.catalog.writer, size_bytes)
+                forget_begun(self.catalog.writer, whole)
                 holdings.put_pages(self.catalog.writer, pages)
                 holdings.hold(self.catalog.writer, store_id, whole)
             self._origins.note(store_id, dict(chain(*whole.values())))
