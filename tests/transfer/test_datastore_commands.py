@@ -10,7 +10,7 @@ import pytest
 from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film, tree_of
 from support.writing import FOLDER, SYSTEM, World
 
-from collective.catalog import Catalog, VersionReference, holdings
+from collective.catalog import Catalog, VersionReference, datastores, holdings
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.retention import overflow, pins
 from collective.chunks import decrypt_key_page
@@ -451,3 +451,13 @@ async def test_a_file_that_moved_to_other_homes_has_to_be_pinned_before_a_split(
     assert "collective pin /media/kids" in refused.value.hint
     holdings.hold(alice.writer, media, [film])
     assert (await split(members)).datastore.file_count == 1
+
+
+async def test_the_dashboard_lists_all_grants_of_a_large_home(members: World) -> None:
+    """As many as twenty DataStores have where nine friends may read each, and write in a folder of it."""
+    alice = members.members["alice"].catalog
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    one = datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    datastores.grant_again(alice.writer, [one] * 359, b"/media", store)
+    rows: Any = access_document(alice, 0.0, {})["grants"]
+    assert len(rows) == 360

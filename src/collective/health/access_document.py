@@ -13,7 +13,7 @@ from collective.health.store_safety import copies_under_way
 from collective.transfer.replicas.sender import SentBytes
 from collective.wire import feed_pb2
 
-MOST_ROWS = 200  # of each kind: a page for people
+MOST_ROWS = 2000  # of each kind: ten grants to each of nine friends in twenty DataStores fit
 
 
 def access_document(catalog: Catalog, now: float, sent: Mapping[str, SentBytes]) -> dict[str, object]:
