@@ -43,6 +43,10 @@ def test_verifying_the_audit_log_prints_its_lines(home: Path) -> None:
     before = printed(home, "audit", "--verify")["verified_lines"]
     printed(home, "datastore", "create", "/photos")
     assert printed(home, "audit", "--verify") == {"verified_lines": before + 1}
+    (home / "audit.jsonl").rename(home / "audit.older.jsonl")
+    printed(home, "datastore", "create", "/films")
+    assert printed(home, "audit", "--verify") == {"verified_lines": before + 2}
+    assert [entry["path"] for entry in printed(home, "audit")["entries"][-2:]] == ["/photos", "/films"]
 
 
 def test_the_option_of_a_group_counts_for_its_commands() -> None:

@@ -214,3 +214,24 @@ def test_full_files_stay_in_order_when_the_clock_is_set_back(tmp_path: Path, mon
         monkeypatch.setattr(clock, "wall", lambda wall=wall: wall)
         log.note("file.opened")
     assert verify_audit(read_audit(tmp_path)) == (3, "")
+
+
+def test_changes_outlast_the_scans_of_nine_friends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They keep their times, in a chain of their own, which is bounded too."""
+    monkeypatch.setattr(audit_log, "FILE_BYTES", 2000)
+    monkeypatch.setattr(audit_log, "FILES_KEPT", 2)
+    clock, written = ManualClock(), []
+    for event in ("GrantRights", "RevokeRights"):
+        log = AuditLog(tmp_path, clock)
+        log.note(event, path='/"event": "file.opened"')
+        written.append((event, entries(tmp_path)[-1]["time"]))
+        for friend in range(9):
+            clock.advance(60)
+            log.note_opened(f"client@{friend}", [bytes([number]) for number in range(20)], bytes.hex)
+    assert {entry["event"] for entry in entries(tmp_path)} == {"file.opened"}
+    older = list(read_audit(tmp_path, audit_log.OLDER))
+    assert [(entry["event"], entry["time"]) for entry in map(json.loads, older)] == written
+    assert verify_audit(older) == (2, "")
+    for _ in range(8):
+        log.note("ShareRights", outcome="refused" * 300)
+    assert len(list(tmp_path.iterdir())) <= 6

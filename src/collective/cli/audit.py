@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+from itertools import chain
 from typing import Any
 
 import click
@@ -13,7 +14,7 @@ from collective.cli.calls import own_domain
 from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
 from collective.core.sizes import format_count, parse_duration
-from collective.daemon.audit_log import read_audit, verify_audit
+from collective.daemon.audit_log import OLDER, RECENT, read_audit, verify_audit
 from collective.daemon.runtime import SystemClock
 
 HIDDEN = ("time", "event", "by", "outcome", "previous")
@@ -29,10 +30,13 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
     """Show who changed rights, invites and members, and which files other members opened or were refused."""
     home = current_folder()
     home.check()
+    logs = [read_audit(home.path, name) for name in (OLDER, RECENT)]
     if verify:
-        count, broken = verify_audit(read_audit(home.path))
-        if broken:
-            raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
+        count = 0
+        for verified, broken in map(verify_audit, logs):
+            if broken:
+                raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
+            count += verified
         note(f"{format_count(count, 'line')}, each as it was written")
         print_result({"verified_lines": count})
         return
@@ -40,7 +44,7 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
     earliest = SystemClock().wall() - parse_duration(since) if since else 0.0
     found = []
-    for line in read_audit(home.path):
+    for line in chain(*logs):
         try:
             document: dict[str, Any] = json.loads(line)
         except ValueError:

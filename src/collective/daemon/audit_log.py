@@ -1,6 +1,8 @@
 """The audit log: who changed what in this home, and which files other members opened or were refused.
 
 Of a member's refusals in one DataStore the first has a line; the others are counted, and have one together.
+Nine friends who scan 65,000 files each fill all the files that are kept. So before a file is deleted, its lines about
+changes move to a second log of the same form.
 
 One JSON object a line; `previous` is the SHA-256 of the line before, which reveals a changed or missing line. A program
 that may write the file can rewrite all of it: a copy elsewhere, or the last hash on paper, proves more.
@@ -31,6 +33,8 @@ from collective.daemon.log_files import open_log_file
 from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
 
+RECENT, OLDER = "audit", "audit.older"  # the names of the two logs
+_READS = b'"event": "file'  # in the lines about files that were opened, prepared or refused
 FILE_BYTES = 8 << 20
 FILES_KEPT = 16
 REPEATED_SECONDS = 900.0  # a player that goes on reading asks for a new ticket now and then
@@ -72,6 +76,7 @@ class AuditLog:
     folder: Path
     clock: Clock
     observer: Observer = SILENT
+    name: str = RECENT
     # (DataStore, member) -> files since the start, this home's too. A film that is watched counts every ten minutes.
     opened_files: Counter[tuple[bytes, str]] = field(default_factory=Counter)
     _previous: str = ""
@@ -87,13 +92,13 @@ class AuditLog:
             with self._path.open("r+b") as file:
                 file.truncate(sum(map(len, lines[:-1])))
             lines.pop()
-        if not lines and (full := _old_files(self.folder)):
+        if not lines and (full := _old_files(self.folder, self.name)):
             lines = full[-1].read_bytes().splitlines(keepends=True)
         self._previous = sha256(lines[-1]).hexdigest() if lines else ""
 
     @property
     def _path(self) -> Path:
-        return self.folder / "audit.jsonl"
+        return self.folder / f"{self.name}.jsonl"
 
     def note(self, event: str, **fields: object) -> None:
         """One line. Values are plain; nothing secret stands in them."""
@@ -147,10 +152,24 @@ class AuditLog:
     def _rotate(self) -> None:
         with suppress(OSError):  # the next line tries again
             self.sync()  # no later one reaches this file
-            last = max(map(_number, _old_files(self.folder)), default=0)  # the clock may have been set back
-            self._path.rename(self.folder / f"audit-{max(last + 1, int(self.clock.wall() * 1000))}.jsonl")
-            for old in _old_files(self.folder)[:-FILES_KEPT]:
-                old.unlink()
+            last = max(map(_number, _old_files(self.folder, self.name)), default=0)  # the clock may be set back
+            self._path.rename(self.folder / f"{self.name}-{max(last + 1, int(self.clock.wall() * 1000))}.jsonl")
+            for old in _old_files(self.folder, self.name)[:-FILES_KEPT]:
+                if self.name == OLDER or AuditLog(self.folder, self.clock, self.observer, OLDER).copy_changes(old):
+                    old.unlink()
+
+    def copy_changes(self, source: Path) -> bool:
+        """Append a file's lines that are not about reads, with their times; whether that worked. Raises: OSError."""
+        events = []
+        for line in source.read_bytes().splitlines():
+            if _READS not in line:
+                with suppress(ValueError, LookupError, TypeError):  # a damaged line
+                    document = json.loads(line)
+                    events.append((document["event"], document))
+        if events:
+            self._append(events)
+            self.sync()
+        return not self._unwritten
 
     def note_opened(self, caller: str, version_ids: Iterable[bytes], describe: Callable[[bytes], str]) -> None:
         """Files that another member opened; the same again within a while is one. `describe` tells a version's path.
@@ -299,9 +318,9 @@ class AuditedObserver(Observer):
         self.observer.event(name, severity, **fields)
 
 
-def read_audit(folder: Path) -> Iterator[bytes]:
-    """All lines that are kept, the oldest first."""
-    for path in (*_old_files(folder), folder / "audit.jsonl"):
+def read_audit(folder: Path, name: str = RECENT) -> Iterator[bytes]:
+    """All lines that are kept in one log, the oldest first."""
+    for path in (*_old_files(folder, name), folder / f"{name}.jsonl"):
         if path.exists():
             with path.open("rb") as file:
                 yield from file
@@ -322,9 +341,9 @@ def verify_audit(lines: Iterable[bytes]) -> tuple[int, str]:
     return count, ""
 
 
-def _old_files(folder: Path) -> list[Path]:
+def _old_files(folder: Path, name: str) -> list[Path]:
     """Not the copies that a user keeps beside them, such as audit-2026-12-01.jsonl."""
-    numbered = (path for path in folder.glob("audit-*.jsonl") if path.stem.partition("-")[2].isdecimal())
+    numbered = (path for path in folder.glob(f"{name}-*.jsonl") if path.stem.partition("-")[2].isdecimal())
     return sorted(numbered, key=_number)
 
 
