@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -114,3 +114,23 @@ async def test_a_chunk_that_is_deleted_under_a_read_is_absent_and_not_broken(
     monkeypatch.setattr(Disk, "reading", lambda *chunk: store.delete([id_]) and reading(*chunk))
     with pytest.raises(NotFound):
         store.read_hashes(id_)
+
+
+async def test_chunks_are_written_while_the_disk_lists_a_folder(
+    store: ChunkStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The listing lacks the chunk that arrives meanwhile, and has the one whose write fails meanwhile."""
+    encrypted, loop = memoryview(os.urandom(5000)), asyncio.get_running_loop()
+    new = chunk_id(hash_segments(encrypted))
+    failed = new[:1] + bytes(31)
+
+    def slow_load(disk: Disk, folder: int) -> list[tuple[bytes, int]]:
+        puts = asyncio.run_coroutine_threadsafe(store.put_many([(new, encrypted), (failed, encrypted)]), loop)
+        assert wait([puts], 5).done
+        return [(failed, 5000)]
+
+    monkeypatch.setattr(store._backend, "is_local", False)
+    monkeypatch.setattr(Disk, "changed_folders", lambda _: [new[0]])
+    monkeypatch.setattr(Disk, "load", slow_load)
+    await asyncio.to_thread(store.look)
+    assert (store.has(new), store.has(failed)) == (True, False)

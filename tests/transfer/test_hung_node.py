@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
-from unittest.mock import Mock, patch
+from unittest.mock import MagicMock, Mock, patch
 
 import pytest
 from support.nodes import World
 
+from collective.chunks import chunk_id, hash_segments
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT
 from collective.transfer.nodes.directory import NodeDirectory
@@ -36,6 +38,32 @@ async def test_the_status_names_a_hung_disk_until_it_answers(world: World, call:
         answers.set()
         await asyncio.gather(first, return_exceptions=True)
     assert (await service.status(Mock(), request)).free_bytes
+
+
+@pytest.mark.parametrize("call", ["reading", "take_out", "set_aside", "load"])
+async def test_the_status_names_a_disk_that_hangs_in_the_background(world: World, call: str) -> None:
+    """No client waits for a drain, a scrub, a deletion or a listing."""
+    service, loop = (await world.node("alice")).service, asyncio.get_running_loop()
+    store, encrypted, refusals = service.store, memoryview(os.urandom(5000)), []
+    await store.put(id_ := chunk_id(hash_segments(encrypted)), encrypted)
+    work = {
+        "reading": lambda: store.check(id_),
+        "take_out": lambda: store.delete([id_]),
+        "set_aside": lambda: store.quarantine(id_, "a test"),
+        "load": store.look,
+    }
+
+    def hang(*_: object) -> object:
+        status = service.status(Mock(), lane_pb2.NodeStatusRequest())
+        refusals.append(asyncio.run_coroutine_threadsafe(status, loop).exception(2))
+        return MagicMock()
+
+    with (
+        patch.multiple("collective.chunks.disk.Disk", changed_folders=lambda _: [id_[0]], **{call: hang}),
+        patch("collective.transfer.nodes.service.HUNG_SECONDS", 0.0),
+    ):
+        await asyncio.to_thread(work[call])
+    assert "has not answered" in str(refusals[0])
 
 
 async def test_an_upload_is_not_refused_for_one_late_status() -> None:

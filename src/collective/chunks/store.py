@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -65,6 +66,8 @@ class ChunkStore:
         self._arriving: dict[bytes, _Outcome] = {}
         self._arriving_bytes = 0
         self._leaving: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
+        self._failed: set[bytes] | None = None  # while a folder is listed: the chunks whose writes failed meanwhile
+        self._waiting_since: list[float] = []  # of each call to the disk that is under way
         self._writers = started_pool(WRITERS, "chunk-writer")
         self._brief_wait = BriefWait()
         self._closed = False
@@ -104,6 +107,20 @@ class ChunkStore:
     def _close(self) -> None:
         self._writers.shutdown(wait=True)
         self._backend.close()
+
+    @contextlib.contextmanager
+    def timed(self) -> Iterator[None]:
+        """Around a call to the disk. As a decorator it runs in the call's thread, which outlasts a cancelled caller."""
+        self._waiting_since.append(since := time.monotonic())
+        try:
+            yield
+        finally:
+            self._waiting_since.remove(since)
+
+    def longest_wait_seconds(self) -> float:
+        """Of the reads, removals, listings and other `timed` calls that are under way."""
+        now = time.monotonic()
+        return now - min(self._waiting_since, default=now)
 
     # ------------------------------------------------------------ writing
 
@@ -180,6 +197,8 @@ class ChunkStore:
             self._arriving_bytes -= size_bytes
             if error is None:
                 self._add(id_, size_bytes)
+            elif self._failed is not None:
+                self._failed.add(id_)
         arriving.set_result(error)
 
     async def _write_uncancelled(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
@@ -343,7 +362,7 @@ class ChunkStore:
     def _reading(self, id_: bytes) -> Iterator[StoredChunk]:
         """The chunk's open file. What turns out broken inside the block is set aside and reported as Corrupt."""
         try:
-            with self._backend.reading(id_, self.size_of(id_)) as file:
+            with self.timed(), self._backend.reading(id_, self.size_of(id_)) as file:
                 try:
                     yield file
                 except BrokenFileError as error:
@@ -393,25 +412,33 @@ class ChunkStore:
     def _list_again(self) -> None:
         """Make the index agree with the folders that changed. Chunks that are gone count as missing until they are
         back. Other files on a local disk stay out of the index: they may have been set aside in place."""
-        is_local, unchanged = self._backend.is_local, 0
+        unchanged = 0
         for folder in self._backend.changed_folders():
-            with contextlib.suppress(OSError):  # reads and the scrubber find out
-                known = set(self._index.in_folder(folder))
-                there = set(self._backend.load(folder))  # waits for the disks without the lock
-                if is_local and known <= there and there.isdisjoint(self._gone.in_folder(folder)):
-                    if (unchanged := unchanged + len(there)) >= LISTED_PER_LOOK:
-                        return
-                    continue
-                with self._moving, self._lock:
-                    there, known = set(self._backend.load(folder)), set(self._index.in_folder(folder))
-                    self._backend.ensure_ours()
-                    for id_, size_bytes in known - there:
-                        self._index.remove(id_)
-                        self._missing.add(id_, 0)
-                        self._gone.add(id_, size_bytes)
-                    for id_, size_bytes in there - known:
-                        if not is_local or self._gone.size_of(id_):
-                            self._found(id_, size_bytes)
+            with contextlib.suppress(OSError), self._moving, self.timed():  # reads and the scrubber find out
+                unchanged += self._list_folder(folder)
+            if self._backend.is_local and unchanged >= LISTED_PER_LOOK:
+                return
+
+    def _list_folder(self, folder: int) -> int:
+        """How many names it has if nothing changed, else 0. Writes go on meanwhile. Raises: OSError, Misconfigured."""
+        with self._lock:
+            known, self._failed = set(self._index.in_folder(folder)), set()
+        try:
+            there = set(self._backend.load(folder))  # without the lock, which the event loop takes
+            self._backend.ensure_ours()
+            with self._lock:
+                for id_, size_bytes in known - there:
+                    self._index.remove(id_)
+                    self._missing.add(id_, 0)
+                    self._gone.add(id_, size_bytes)
+                back = [chunk for chunk in there - known if not self._backend.is_local or self._gone.size_of(chunk[0])]
+                for id_, size_bytes in back:
+                    if id_ not in self._failed:
+                        self._found(id_, size_bytes)
+            return len(there) if known <= there and not back else 0
+        finally:
+            with self._lock:
+                self._failed = None
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._moving, self._lock:
@@ -437,7 +464,7 @@ class ChunkStore:
 
         Raises: Full, Misconfigured (the disk does not let it be moved: it stays where it is).
         """
-        with self.removing([id_]), self._moving:
+        with self.removing([id_]), self._moving, self.timed():
             if not self.has(id_):
                 return
             try:
@@ -452,7 +479,7 @@ class ChunkStore:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
         with self.removing(ids := list(ids)):
             self._backend.ensure_ours()
-            return sum(map(self._delete, ids))
+            return sum(map(self.timed()(self._delete), ids))
 
     def _delete(self, id_: bytes) -> int:
         with self._moving:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -96,21 +96,10 @@ class NodeService:
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
         self._status_thread = started_pool(1, "status")  # reads may occupy all others
-        self._waiting_since: list[float] = []  # of each call to the disk that is under way
-
-    @contextmanager
-    def _timed(self) -> Iterator[None]:
-        """Around a call to the disk. As a decorator it runs in the call's thread, which outlasts a cancelled caller."""
-        self._waiting_since.append(since := self.clock.monotonic())
-        try:
-            yield
-        finally:
-            self._waiting_since.remove(since)
 
     def _refuse_if_hung(self, kind: type[CollectiveError] = Unreachable) -> None:
         """Raises: `kind` while a call to the disk is overdue. An object store has timeouts of its own."""
-        now = self.clock.monotonic()
-        if self.store.is_scrubbed and now - min(self._waiting_since, default=now) > HUNG_SECONDS:
+        if self.store.is_scrubbed and self.store.longest_wait_seconds() > HUNG_SECONDS:
             raise kind(f"the disk of {self.storage_path} has not answered for over a minute", HUNG_HINT).local()
 
     # ------------------------------------------------------------ bytes
@@ -157,7 +146,7 @@ class NodeService:
         self.served_bytes += run_bytes(size, request.first_segment, request.segment_count)
         if found is not None:
             return reply(*found)
-        return self._timed()(lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes)))
+        return lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes))
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ReadRequest.FromString(head)
@@ -172,7 +161,7 @@ class NodeService:
         out = self.store.read_cached(*run)
         if out is None:
             async with self.limits.reading:
-                out = await asyncio.to_thread(self._timed()(self.store.read_segments), *run)
+                out = await asyncio.to_thread(self.store.read_segments, *run)
             await self._limit_cache(request.chunk_id, size)
         if hashes is None:
             hashes = await asyncio.to_thread(self.store.read_hashes, request.chunk_id)
@@ -244,7 +233,7 @@ class NodeService:
         kept: list[tuple[bytes, memoryview]] = []
         try:
             async with self.limits.writing:
-                with self._timed():
+                with self.store.timed():
                     found = await self.store.put_many(coming)
                 if any(one is True for one in found):
                     found = await asyncio.to_thread(_without_wrong, coming, found)
@@ -369,7 +358,7 @@ class NodeService:
             self.shut_out(request.untrusted)
         self.served_bytes += request.served_bytes
         self._refuse_if_hung(Misconfigured)
-        status = await asyncio.wrap_future(self._status_thread.submit(self._timed()(self.store.status)))
+        status = await asyncio.wrap_future(self._status_thread.submit(self.store.timed()(self.store.status)))
         status.instance_id = self._instance_id
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.storage_path = self.storage_path
@@ -395,15 +384,17 @@ class NodeService:
         position = feed_pb2.Position.FromString(request.head)
         self._refuse_if_hung(Misconfigured)
         async with self._heads_gate:
-            kept = _position((await asyncio.to_thread(self.store.heads.all)).get(request.feed_id, b""))
+            kept = _position(
+                (await asyncio.to_thread(self.store.timed()(self.store.heads.all))).get(request.feed_id, b"")
+            )
             # never back: an older head may have been overtaken on the way, or be signed over a database put back
             if (position.epoch_number, position.seq) > (kept.epoch_number, kept.seq):
-                await asyncio.to_thread(self._timed()(self.store.heads.keep), request.feed_id, request.head)
+                await asyncio.to_thread(self.store.timed()(self.store.heads.keep), request.feed_id, request.head)
         return lane_pb2.KeepHeadReply()
 
     async def heads(self, caller: DataCaller, request: lane_pb2.HeadsRequest) -> lane_pb2.HeadsReply:
         self._refuse_if_hung(Misconfigured)
-        heads = await asyncio.to_thread(self.store.heads.all)
+        heads = await asyncio.to_thread(self.store.timed()(self.store.heads.all))
         rows = [
             feed_pb2.FeedHead(feed_id=feed_id, head=_position(kept)).SerializeToString()
             for feed_id, kept in heads.items()
