@@ -171,6 +171,30 @@ async def test_the_chunks_of_a_disk_are_missing_while_it_is_away(disks: list[Pat
             store.check(id_)
 
 
+async def test_heads_are_kept_while_the_disk_with_their_folder_is_away(disks: list[Path]) -> None:
+    async with store_on(disks, "category.create=mfs") as store:
+        for disk in disks:
+            shutil.rmtree(disk / "node" / "heads", ignore_errors=True)
+        store.look()
+        store.heads.keep(bytes(32), b"head")
+        assert store.heads.all() == {bytes(32): b"head"}
+
+
+async def test_heads_on_a_later_branch_are_missing_while_it_is_away(disks: list[Path]) -> None:
+    """The pool shows the ctime of the folder on its first branch, which stays the same."""
+    (disks[0] / "node").mkdir()
+    (disks[0] / "node" / MARKER).touch()
+    (disks[1] / "node" / "heads").mkdir(parents=True)
+    (disks[1] / "node" / "heads" / bytes(32).hex()).write_bytes(b"head")
+    async with store_on(disks) as store:
+        assert store.heads.all()
+        with memory_disk(disks[1], MIB):
+            store.look()
+            assert not store.heads.all()
+        store.look()
+        assert store.heads.all()
+
+
 async def test_empty_folders_that_a_mover_removed_are_made_again(disks: list[Path]) -> None:
     async with store_on(disks) as store:
         for disk in disks:

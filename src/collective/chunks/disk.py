@@ -173,7 +173,7 @@ class Disk:
         self._branches = branches_of(self.directory)
         self._branch_mount_points |= {branch.root for branch in self._branches if os.path.ismount(branch.root)}
         with contextlib.suppress(OSError):  # a write reports it
-            if not all((place / "heads").is_dir() for place in self._branch_folders()):
+            if not all((place / "heads").is_dir() for place in (self.directory, *self._branch_folders())):
                 self._make_folders()
         with contextlib.suppress(OSError):
             size_blocks = os.statvfs(self.directory).f_blocks
@@ -181,6 +181,7 @@ class Disk:
             if not is_as_large or devices != {branch.device for branch in self._branches}:
                 self._size_blocks = size_blocks
                 self._files.close()  # they may lead to a disk that is gone
+                self.heads.forget()
                 return True
         return False
 

@@ -33,6 +33,11 @@ class FeedHeads:
         except OSError as error:
             raise disk_error(error, "a feed head cannot be kept") from error
 
+    def forget(self) -> None:
+        """Read them again next time: a pool shows the ctime of one branch, whatever happens to the others."""
+        with self._lock:
+            self._read = None
+
     def all(self) -> dict[bytes, bytes]:
         """Feed id -> the head kept. Other files in the folder are the coordinator's. Raises: Misconfigured."""
         self._ensure_ours()
