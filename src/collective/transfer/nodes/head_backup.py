@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -19,7 +20,7 @@ from collective.catalog import FolderHeadKeeper, Write
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.disk_threads import DiskThreads
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import Observer
 from collective.core.tasks import run_all
 from collective.net.calls import HEADS, KEEP_HEAD
@@ -43,6 +44,7 @@ class NodeHeads(FolderHeadKeeper):
         self._disk_thread = DiskThreads(1)
         self._disk_write: concurrent.futures.Future[None] | None = None  # the last that was submitted
         self._unwritten: dict[bytes, feed_pb2.Position] = {}
+        self._read_contacts: set[str] | None = None  # of all folders, when the disk was read last
 
     def attach(self, nodes: NodeDirectory, disk_node: str) -> None:
         """From now on tell the connected nodes, on the running loop. `disk_node` is the address of the node that this
@@ -51,6 +53,44 @@ class NodeHeads(FolderHeadKeeper):
         self._disk_node = disk_node if self._on_disk else ""
         if self._disk_node:
             self._disk_thread.submit(lambda: None)  # starts it, so that no change fails at the thread limit
+            self._read_disk_contacts()
+
+    def _read_disk_contacts(self) -> None:
+        with suppress(Misconfigured):  # of the home's own list: `contacts` raises it
+            self._read_contacts = super().contacts()
+
+    def newest(self, feed_id: bytes) -> feed_pb2.Position | None:
+        """Where the disk's heads reveal a loss, its list of contacts has to count too."""
+        found = super().newest(feed_id)
+        if self._disk_node:
+            self._read_disk_contacts()
+        return found
+
+    def contacts(self) -> set[str] | None:
+        """Does not read the storage disk: the event loop asks at each member's first message."""
+        if not self._disk_node:
+            return super().contacts()
+        own = FolderHeadKeeper([self._own]).contacts()
+        return self._read_contacts if own is None else own.union(self._read_contacts or ())
+
+    def forget_contacts(self) -> None:
+        self._read_contacts = None
+        super().forget_contacts()
+
+    def keep_contacts(self, domains: Iterable[str]) -> None:
+        """Waits for the storage disk as briefly as `keep` does, unless the home's folder refuses the list."""
+        domains = set(domains)
+        if self._disk_node:
+            with suppress(Full, Misconfigured):
+                FolderHeadKeeper([self._own]).keep_contacts(domains)
+                concurrent.futures.wait([self._disk_thread.submit(self._copy_contacts)], CALL_SECONDS)
+                return
+        super().keep_contacts(domains)
+        self._read_contacts = domains
+
+    def _copy_contacts(self) -> None:
+        if self._is_mounted() and (domains := super().contacts()) is not None:
+            FolderHeadKeeper(self._on_disk).keep_contacts(domains)
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""
