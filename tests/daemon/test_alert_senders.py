@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import SILENT
-from collective.daemon.alert_senders import alert_senders
+from collective.daemon.alert_senders import AlertSender, alert_senders
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.health_watch import AlertService
 from collective.health import Finding
@@ -70,6 +70,14 @@ class Hook(http.server.BaseHTTPRequestHandler):
 
     def log_message(self, *arguments: object) -> None:
         return None
+
+
+class EndlessHook(Hook):
+    """Accepts, and does not end its answer."""
+
+    def do_POST(self) -> None:
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+        self.rfile.read()
 
 
 class Mailbox(socketserver.StreamRequestHandler):
@@ -313,3 +321,31 @@ async def test_apprise_is_not_asked_again_when_it_reached_some(receiver: Receive
 def test_wrong_addresses_are_refused_when_the_file_is_read(wrong: dict[str, Any]) -> None:
     with pytest.raises((ValueError, CollectiveError)):
         AlertsSection.model_validate(wrong)
+
+
+@pytest.mark.parametrize("receiver", [EndlessHook], indirect=True)
+def test_the_status_of_an_answer_is_enough(receiver: Receiver) -> None:
+    hook = {"type": "json", "url": f"http://127.0.0.1:{receiver.server_address[1]}/"}
+    (sender,) = alert_senders(AlertsSection.model_validate({"webhooks": [hook]}))
+    assert sender.send(ALERT) == ""
+
+
+def test_a_message_has_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server that sends a byte now and then meets no timeout of the socket."""
+    monkeypatch.setattr("collective.daemon.alert_senders.DEADLINE_SECONDS", 0.05)
+    with Receiver(("127.0.0.1", 0), Mailbox) as never_accepts:
+        (sender,) = alert_senders(email_to(never_accepts))
+        with pytest.raises(Unreachable, match="did not accept"):
+            sender.send(ALERT)
+
+
+async def test_a_slow_receiver_delays_no_other() -> None:
+    both = threading.Barrier(2, timeout=2)
+
+    def send(alert: object) -> str:
+        both.wait()
+        return ""
+
+    service = AlertService("alice.media.collective", [AlertSender(name, send) for name in "AB"], {}, 600, SILENT)
+    await service.look([HOSTILE], 0)
+    assert await service.look([HOSTILE], 600)

@@ -64,7 +64,8 @@ def call_web(url: str, headers: Mapping[str, str], document: object = None) -> W
     )
     try:
         with _OPENER.open(request, timeout=TIMEOUT_SECONDS) as response:
-            return WebAnswer(response.status, response.reason, response.read(MOST_BYTES))
+            body = response.read(MOST_BYTES) if document is None else b""  # a POST is accepted by its status alone
+            return WebAnswer(response.status, response.reason, body)
     except urllib.error.HTTPError as error:
         with error:
             return WebAnswer(error.code, str(error.reason), b"")

@@ -58,7 +58,7 @@ class AlertService:
     async def look(self, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
         """Take the findings of now, so long after the last look, and send what is due. Whether a message was
         accepted."""
-        return any([await self._send_alerts(sender, findings, elapsed_seconds) for sender in self.senders])
+        return any(await asyncio.gather(*(self._send_alerts(one, findings, elapsed_seconds) for one in self.senders)))
 
     async def _send_alerts(self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
         state = self.states.setdefault(sender.name, AlertState())
