@@ -125,3 +125,13 @@ def test_each_receiver_gets_its_own_form() -> None:
     assert (apprise.document["type"], apprise.document["body"]) == ("warning", alert.text)
     plain = write_webhook("json", "http://localhost:1/hook?x=1", "", alert)
     assert plain.document["new"][0]["kind"] == "member-down"
+
+
+@pytest.mark.parametrize("subject", [f"node-01@{BOB}", ""])
+def test_the_problems_of_a_disk_are_not_over_because_it_died(subject: str) -> None:
+    """A coordinator's own node that has never started is reported without a subject."""
+    state = AlertState()
+    broken = Finding("warning", "it set 9 broken chunks aside", "", "chunks-broken", f"node-01@{BOB}")
+    down = Finding("error", "it does not answer", "", "node-down", subject)
+    assert [due.over for due in live(state, [(1, [broken]), (1, [down])])] == [(), ()]
+    assert live(state, [(1, [])]) == [DueAlerts((), (broken, down))]

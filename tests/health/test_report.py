@@ -419,3 +419,9 @@ def test_warnings_about_a_member_end_with_its_removal(federation: TestFederation
     removal = feed_pb2.RemoveMember(member_domain=BOB)
     alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
     assert not about_bob()
+
+
+def test_a_home_that_lost_its_database_does_not_call_all_files_readable() -> None:
+    """It knows no DataStore, so none counts as unavailable."""
+    report = {"available": True, "healthy": True, "findings": [{"kind": "old-database"}], "doubt": {"feeds": ["all"]}}
+    assert (exit_code(report), "cannot be read now" in summary(report)) == (1, True)

@@ -4,6 +4,7 @@ seen for 10 minutes        -->  sent, in one message with everything else that i
 gone again before that     -->  that time is subtracted: a nightly reconnect causes no alert, a crash loop does
 a warning becomes an error -->  sent again
 gone for 10 minutes        -->  reported as over, also when no message about it was accepted, and forgotten
+its node is down           -->  a disk's problem is neither present nor gone
 message not accepted       -->  due again, after a pause that doubles
 
 All times are running time of this home: a home that sleeps or restarts causes no alerts.
@@ -11,7 +12,7 @@ All times are running time of this home: a home that sleeps or restarts causes n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
@@ -20,6 +21,7 @@ from collective.health.finding import Finding
 
 AFTER_SECONDS = 600.0
 MOST_PROBLEMS = 1000  # hostile members may cause many
+DISK_KINDS = ("disk-errors", "chunks-broken", "disk-full", "disk-read-only")  # known only while the node answers
 
 
 @dataclass
@@ -73,6 +75,8 @@ class AlertState:
             elif len(self.problems) < MOST_PROBLEMS:
                 self.problems[name] = Problem(finding)
         for name in self.problems.keys() - present.keys():
+            if _is_hidden(*name, present):
+                continue
             gone = self.problems[name]
             if gone.told or gone.lasted_seconds >= after_seconds:
                 gone.gone_seconds += elapsed_seconds
@@ -117,6 +121,12 @@ class AlertState:
                 finding, float(row["lasted_seconds"]), float(row["gone_seconds"]), bool(row["told"])
             )
         return state
+
+
+def _is_hidden(kind: str, subject: str, present: Container[tuple[str, str]]) -> bool:
+    """Whether the node that would report it is down. The coordinator's own has no subject until it has started."""
+    subjects = (subject, "") if subject.startswith("node-01@") else (subject,)
+    return kind in DISK_KINDS and any(("node-down", one) in present for one in subjects)
 
 
 def _name_of(finding: Finding) -> tuple[str, str]:

@@ -62,6 +62,8 @@ def read_problem(report: Mapping[str, Any], unreadable: str = "") -> str:
         return "Some files cannot be read whole."
     if unreadable or report["available"] is False:
         return f"{unreadable or 'Some files'} can be read again when a home or disk answers that is off now."
+    if report.get("doubt"):
+        return "This home's database is being recovered. Files that it lacks cannot be read now."
     empty = {node["address"] for node in report.get("nodes", ()) if node.get("empty")}
     if any(one.get("kind") in NODES_DOWN and one.get("subject") not in empty for one in report["findings"]):
         return "A storage node does not answer. What lies on it alone cannot be read now."
