@@ -145,6 +145,15 @@ async def test_what_was_found_is_in_everybodys_peer_directory(alice: Alice) -> N
     assert places(alice.saved[BOB]) == [("direct", TOLD)]
 
 
+async def test_a_home_behind_a_router_knows_by_the_others_that_they_are_far_away(alice: Alice) -> None:
+    own = [Endpoint(type="lan", grpc="192.168.1.10:8001")]
+    alice.peer_directory.learn(BOB, [Endpoint(type="lan", grpc=NEAR)])
+    alice.peer_directory.met(BOB, Endpoint(type="waiting", grpc="waiting/calls"))
+    assert not alice.peer_directory.spans_networks(own)
+    alice.peer_directory.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
+    assert alice.peer_directory.spans_networks(own)
+
+
 async def test_the_only_address_stays_when_it_fails_or_an_indirect_path_answers(alice: Alice) -> None:
     """It may have been alice's own address that changed."""
     alice.peer_directory.met(BOB, Endpoint(type="lan", grpc=NEAR))

@@ -180,6 +180,8 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
         return Unreachable(f"{who} did not answer in time", SILENT_HINT)
     if isinstance(error, ConnectionRefusedError):
         return Unreachable(f"nothing listens for {who}", "its coordinator has to run there, at that port")
+    if isinstance(error, ConnectionResetError):
+        return Unreachable(f"cannot reach {who}: the connection was closed")
     if isinstance(error, socket.gaierror):
         return Unreachable(f"the name of {who} cannot be looked up", "check its spelling, or write an address")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):

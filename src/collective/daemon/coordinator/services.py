@@ -51,12 +51,12 @@ LOOK_SECONDS = 1.0  # how often stocks of numbers, and who was met again, are lo
 def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: LocalDiscovery) -> GossipDriver:
     """Build the driver of this home's gossip, not running yet.
 
-    Without `enable_gossip` it talks to the bootstrap peers only, and answers other members. Homes with an endpoint
-    beyond their own network use the slower profile.
+    Without `enable_gossip` it talks to the bootstrap peers only, and answers other members. The slower profile is
+    for a federation that spans networks, which a home behind a router sees only by the addresses of others.
     """
     federation, keys = context.config.federation, context.home_keys.keys
     bootstrap = [parse_address(text).domain for text in context.config.coordinator.bootstrap_peers]
-    profile = WAN if any(endpoint.type != "lan" for endpoint in context.endpoints) else LAN
+    profile = WAN if context.settings.open_ports or context.peer_directory.spans_networks(context.endpoints) else LAN
     dns = [("direct", ServiceRecords().places)] if context.config.network.dns else []
     parts = GossipParts(
         catalog=context.catalog,

@@ -30,7 +30,7 @@ CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
 # A holder tells where its nodes are: no more than this is believed, dialled and remembered. A member may publish 16
 # places, and the indirect ones stand last.
 PLACES_PER_NODE = 20
-FAILURES_KEPT = 256
+FAILURES_KEPT = 2048  # all places of nine homes with eight nodes each
 DIAL_ROUND_TRIPS = 3  # TCP, TLS, hello
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
 INDIRECT_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment

@@ -148,6 +148,11 @@ class PeerDirectory:
         names = {*known, *self._published, *self._unpublished} - {self._catalog.own_domain}
         return sorted(domain for domain in names if not known.get(domain, False) and self.endpoints(domain))
 
+    def spans_networks(self, own: Iterable[feed_pb2.Endpoint]) -> bool:
+        """Whether this home, with these endpoints, or another one has an address outside its own network."""
+        known = [end for domain in self.members() for end in self.endpoints(domain) if not is_indirect(end)]
+        return any(endpoint.type != "lan" for endpoint in [*own, *known])
+
     def _named(self, domain: str) -> list[feed_pb2.Endpoint]:
         """What other members reported of it, the freshest first.
 

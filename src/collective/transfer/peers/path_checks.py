@@ -74,18 +74,8 @@ class ReachService:
             answers=answers,
             router_asked=problem is not None,
             router_problem=problem or "",
-            nobody_outside=not self._anybody_outside(),
+            nobody_outside=not self.peer_directory.spans_networks(self.own()),
         )
-
-    def _anybody_outside(self) -> bool:
-        """Whether this home or another one tells an address that leads there from other networks."""
-        known = [
-            end
-            for domain in self.peer_directory.members()
-            for end in self.peer_directory.endpoints(domain)
-            if not is_indirect(end)
-        ]
-        return any(endpoint.type != "lan" for endpoint in [*self.own(), *known])
 
     async def _ask(self, domain: str) -> control_pb2.ReachAnswer:
         begun = self.clock.wall()

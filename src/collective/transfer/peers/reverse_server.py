@@ -124,7 +124,7 @@ class ReverseServer:
         """A connection that a waiting member opens when it is asked to."""
         if not self.has(member):
             self._waiting.pop(member, None)
-            raise Unreachable(f"{member} does not wait at this home")
+            raise Unreachable(f"{member} has no connection to this home")
         with self.arrivals.expect(member) as arrival:
             request.token = arrival.token
             try:
@@ -191,7 +191,7 @@ class ReverseServer:
     def _calling_back(self, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest) -> Connect:
         """What has a waiting member dial back. Raises: NotFound."""
         if not self.has(member):
-            raise NotFound(f"{member} does not wait at this home")
+            raise NotFound(f"{member} has no connection to the home in between")
         return partial(self._asked_for, member, method, back)
 
     async def _pair(self, caller: DataCaller, connect: Connect, serve: _Serve) -> bytes:
