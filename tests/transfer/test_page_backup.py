@@ -19,6 +19,7 @@ from collective.catalog import Catalog, holdings
 from collective.chunks import bucket, page_name
 from collective.chunks.object_client import ObjectClient
 from collective.core.address import parse_address
+from collective.core.errors import Full
 from collective.daemon.object_stores import objects_at
 from collective.health.component_findings import page_backup_findings, separate_bucket_notes
 from collective.transfer.feeds import page_stores
@@ -221,18 +222,6 @@ async def test_a_last_page_that_is_deleted_and_stored_again_hides_no_new_one(
     assert new in stored(alice)
 
 
-async def test_a_disk_without_room_for_two_files_gets_new_pages(
-    alice: Catalog, file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await started(alice, file).tick(0.0)
-    monkeypatch.setattr(page_stores, "replacing_file", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
-    backup = started(alice, file)
-    for now in (0.0, 1.0):
-        add(alice, 1)
-        await backup.tick(now)
-    assert (dict(read_pages(file)), backup.failure, full.call_count) == (stored(alice), None, 1)
-
-
 @pytest.mark.parametrize("seed", [0, 1, 30])
 @pytest.mark.long
 async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
@@ -363,3 +352,48 @@ def test_a_note_names_the_file_that_a_further_nodes_bucket_lacks(path: str, reme
     statuses = None, lane_pb2.NodeStatusReply(storage_path=path), lane_pb2.NodeStatusReply(storage_path=path)
     nodes = [NodeRecord(parse_address("node-02@alice.media.collective"), 0, {}, [], [], status=one) for one in statuses]
     assert [note.mend for note in separate_bucket_notes(nodes, "/disk/pages")] == remedies
+
+
+async def test_new_pages_are_backed_up_after_the_rows_were_renumbered(
+    alice: Catalog, start: Callable[[], PageBackup]
+) -> None:
+    """SQLite's `.dump` leaves rowids out, and VACUUM does not promise to keep them."""
+    holdings.delete_pages(alice.writer, add(alice, 5))
+    pages = add(alice, 3)
+    await start().tick(0.0)
+    rows, recorded = copy_database(alice)
+    restore_database(alice, [(None, name, page) for _, name, page in rows], recorded)
+    await (backup := start()).tick(0.0)
+    pages |= add(alice, 2)
+    await backup.tick(1.0)
+    lose_database(alice)
+    await start().tick(0.0)
+    assert stored(alice) == pages
+
+
+async def test_a_write_is_recorded_once_the_database_has_room_again(
+    alice: Catalog, start: Callable[[], PageBackup], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the next start reads the whole backup, and deleted pages return for good."""
+    await (backup := start()).tick(0.0)
+    pages = add(alice, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(alice.database, "set_meta", Mock(side_effect=Full("the disk is full")))
+        await backup.tick(0.0)
+    await backup.tick(5.0)
+    holdings.delete_pages(alice.writer, pages)
+    await start().tick(0.0)
+    assert not stored(alice)
+
+
+async def test_a_disk_without_room_for_two_files_is_left_alone_until_the_file_has_doubled(
+    alice: Catalog, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each attempt wakes the disk and fills it to the last byte."""
+    await started(alice, file).tick(0.0)
+    monkeypatch.setattr(page_stores, "replacing_file", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    backup = started(alice, file)
+    for hour, (added, attempts) in enumerate([(0, 1), (0, 1), (1, 1), (70, 2), (0, 2)]):
+        add(alice, added, 16_000)
+        await backup.tick(hour * 3600.0)
+        assert (dict(read_pages(file)), backup.failure, full.call_count) == (stored(alice), None, attempts)

@@ -75,8 +75,10 @@ _COUNTS_AS_LOST = (
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
 )
 _LOST_HERE = _LOST_IF.format(_COUNTS_AS_LOST)
+# the page backups' positions count too: a database that was rebuilt from a dump has lower rowids than they recorded
 _LAST_PAGE_ROW = (
-    "max(ifnull((SELECT max(rowid) FROM pages), 0), ifnull((SELECT value FROM meta WHERE key = 'last_page_row'), 0))"
+    "max(ifnull((SELECT max(rowid) FROM pages), 0),"
+    " ifnull((SELECT max(value) FROM meta WHERE key IN ('last_page_row', 'page_file_row', 'page_bucket_row')), 0))"
 )
 
 

@@ -41,8 +41,9 @@ class PageBackup:
         self._database = self.catalog.reader.database
         keys = (self.store.meta_prefix + field.name for field in fields(Generation))
         self._generation = Generation(*(self._database.meta(key) or 0 for key in keys))
-        self._id_at_start = self._generation.id
-        self._has_written = False
+        if self.store.is_local:
+            self._generation = replace(self._generation, limit_bytes=1)  # the compaction mends damage
+        self._is_recorded = False  # this process has written, and the database has its last write
         self._restored: set[str] = set()  # segments
         self._pause = Backoff(1.0, 600.0 if self.store.is_local else 60.0)
         self._compaction_pause = Backoff(8.0, 3600.0)
@@ -74,7 +75,7 @@ class PageBackup:
         """Returns the errors of segments that the store did not give: they hold up neither others nor new pages."""
         own, others = await self.store.segments(self._generation)
         if not own:
-            self._generation, self._has_written = Generation(), False
+            self._generation, self._is_recorded = Generation(), False
         unread = []
         # the own ones too: the other database may rely on pages in them that this one has deleted
         for segment in sorted((own | others) - self._restored) if others else ():
@@ -99,7 +100,7 @@ class PageBackup:
         return self._database.value("SELECT max(rowid) FROM pages") or 0
 
     def _is_write_due(self, last_row: int) -> bool:
-        return not self._has_written or self._generation.row < min(last_row, self._last_row())
+        return not self._is_recorded or self._generation.row < min(last_row, self._last_row())
 
     async def _catch_up(self, *, anew: bool = False) -> None:
         """Returns when the generation has all pages that the database had before."""
@@ -112,10 +113,15 @@ class PageBackup:
 
     async def _write(self, generation: Generation, last_row: int) -> None:
         written = await self.store.append(generation, self._batches_after(generation.row))
-        self._generation, self._has_written = written, True
-        if not written.limit_bytes and not self._is_write_due(last_row):
-            self._generation = replace(written, limit_bytes=2 * written.size_bytes + self.store.slack_bytes)
+        self._generation, self._is_recorded = written, False
+        if not written.limit_bytes and written.row >= min(last_row, self._last_row()):
+            self._set_limit()
         await self.catalog.change(_record, self.store.meta_prefix, self._generation)
+        self._is_recorded = True
+
+    def _set_limit(self) -> None:
+        limit_bytes = 2 * self._generation.size_bytes + self.store.slack_bytes
+        self._generation = replace(self._generation, limit_bytes=limit_bytes)
 
     def _batches_after(self, row: int) -> Batches:
         query = "SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT ?"
@@ -125,8 +131,7 @@ class PageBackup:
 
     def _is_compaction_due(self, now: float) -> bool:
         is_too_large = 0 < self._generation.limit_bytes < self._generation.size_bytes
-        may_be_damaged = self.store.is_local and self._generation.id == self._id_at_start
-        return (is_too_large or may_be_damaged or self.store.has_obsolete()) and self._compaction_pause.is_over(now)
+        return (is_too_large or self.store.has_obsolete()) and self._compaction_pause.is_over(now)
 
     async def _compact(self, now: float) -> None:
         """The store has all pages even if this fails, as on a disk without room for two generations."""
@@ -138,6 +143,8 @@ class PageBackup:
         except (OSError, CollectiveError) as error:
             self.catalog.observer.warning("pages.not_compacted", store=self.store.name, reason=str(error))
             self._compaction_pause.begin(now)
+            if self.store.is_local:  # each attempt wakes the disk, and may fill it
+                self._set_limit()
 
 
 def _record(writer: FeedWriter, prefix: str, generation: Generation) -> None:
