@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation, operation_id
 
 from collective.catalog import Catalog, member_feed_id
+from collective.catalog.maintenance import maintain_feeds
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
 from collective.core.errors import Refused
 from collective.identity import MemberAuthority, generate_signing_key
@@ -181,3 +182,19 @@ def test_a_founder_who_was_removed_in_turn_takes_nothing_back(tmp_path: Path) ->
         zoe.receiver.receive(entry)
     federation.exchange("zoe")
     assert zoe.reader.root_state().signer == bob.own_domain
+
+
+def test_two_homes_that_removed_each_other_stop_taking_over(tmp_path: Path) -> None:
+    """Each gets the other's epoch through carol, and answers before the removal in the next entry arrives."""
+    federation = make(tmp_path, ("zoe", "bob", "carol"), ("bob",))
+    zoe, bob, carol = federation.catalogs.values()
+    root = zoe.writer.root_feed_id
+    remove(federation, "zoe", "bob")
+    go_on(federation, "bob")
+    remove(federation, "bob", "zoe")
+    for source, target in [(bob, carol), (carol, zoe), (zoe, carol), (carol, bob)] * 3:
+        for entry in source.writer.entries_beyond(root, target.reader.heads()[root])[:1]:
+            target.receiver.receive(entry)
+        maintain_feeds(target.writer, federation.clock.wall())
+    for home in (zoe, bob, carol):
+        assert (home.reader.root_state().signer, home.reader.removed_members()) == (zoe.own_domain, {bob.own_domain})

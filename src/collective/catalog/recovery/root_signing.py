@@ -68,12 +68,16 @@ def depose_removed_signer(writer: FeedWriter) -> bool:
     if writer.own.root_key is None or writer.writes("root", ""):
         return False
     root, signer = writer.root_feed_id, writer.reader.root_state().signer
-    entries = writer.database.column("SELECT entry FROM abandoned WHERE feed_id = ? AND NOT replayed", root)
+    entries = writer.database.column("SELECT entry FROM abandoned WHERE feed_id = ?", root)
     bodies = (decode(feed_pb2.RootBody, parse_entry(raw).public_part) for raw in entries)
-    if not any(one.remove_member.member_domain == signer for body in bodies for one in body.operations):
+    rollbacks = sum(one.remove_member.member_domain == signer for body in bodies for one in body.operations)
+    if not rollbacks:
         return False
     if writer.own_domain not in writer.reader.active_members() or writer.unverified_feeds() or writer.is_forked(root):
         return False
+    roster = [member.domain for member in writer.reader.members()]
+    if rollbacks > 1 and signer in roster[: roster.index(writer.own_domain)]:
+        return False  # two homes that removed each other would take turns without end: the later member yields
     take_over(writer, writer.own.root_key)
     writer.observer.warning("root.taken_over", before=signer)
     return True
