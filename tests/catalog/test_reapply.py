@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,6 +19,7 @@ from collective.catalog.recovery.late_answers import note_late_answer
 from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
+from collective.catalog.recovery.returned_rights import rights_returned_at
 from collective.catalog.retention import release
 from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
@@ -341,3 +343,37 @@ def test_deletion_waits_for_an_excused_member_whose_admission_was_lost(
         admit(federation, "alice", "dave")
         alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=dave))
     assert not deletion_waits_for(alice.writer)
+
+
+def test_a_node_that_is_behind_hides_no_loss_that_another_node_shows(federation: TestFederation, media) -> None:
+    old = federation.saved_database("alice")
+    heads = federation.folder("alice") / "heads"
+    shutil.copytree(heads, saved := federation.root / "heads")
+    received = put(federation.catalogs["alice"], b"/media/received")
+    federation.sync()
+    unsent = put(federation.catalogs["alice"], b"/media/unsent")
+    federation.catalogs["alice"].close()
+    shutil.rmtree(heads)
+    saved.rename(heads)
+    alice = federation.restart("alice", old)
+    for kept in (unsent, received):
+        assert compare_head(alice.writer, media, kept)
+    federation.exchange("alice", "bob", "carol")
+    assert list(feeds_with_lost_entries(alice.reader, 0)) == [media]
+
+
+def test_a_new_epoch_is_past_one_that_only_a_separate_node_shows(federation: TestFederation, media) -> None:
+    """An excused member may follow that one."""
+    alice = federation.catalogs["alice"]
+    assert compare_head(alice.writer, media, feed_pb2.Position(epoch_number=2, seq=1))
+    federation.exchange("alice", "bob", "carol")
+    assert alice.reader.head(media).epoch_number == 3
+
+
+def test_rights_are_in_doubt_when_only_a_separate_node_shows_later_entries(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    kept = alice.reader.head(feed := alice.writer.own_member_feed()).position()
+    kept.seq += 1
+    assert compare_head(alice.writer, feed, kept)
+    federation.exchange("alice", "bob", "carol")
+    assert rights_returned_at(alice.reader)

@@ -89,12 +89,18 @@ def find_unverified(writer: FeedWriter) -> None:
 def compare_head(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> bool:
     """Compare the head that a separate node keeps of an own feed with the database; whether the feed is unverified
     because of it."""
-    beside = writer.heads_kept.newest(feed_id)
+    known = newest_kept_head(writer, feed_id)
     is_unverified = _compare(writer, feed_id, kept)
-    if is_unverified and (beside is None or (kept.epoch_number, kept.seq) > (beside.epoch_number, beside.seq)):
+    if is_unverified and (known is None or (kept.epoch_number, kept.seq) > (known.epoch_number, known.seq)):
         writer.heads_kept.forget_contacts()  # what lies beside the database is as old
         writer.member_responses.node_heads[feed_id] = kept
     return is_unverified
+
+
+def newest_kept_head(writer: FeedWriter, feed_id: bytes) -> feed_pb2.Position | None:
+    """Of the heads beside the database, and those that separate nodes have reported."""
+    heads = writer.heads_kept.newest(feed_id), writer.member_responses.node_heads.get(feed_id)
+    return max(filter(None, heads), key=lambda head: (head.epoch_number, head.seq), default=None)
 
 
 def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> bool:

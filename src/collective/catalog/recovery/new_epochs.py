@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.contacts import begin_contacts
-from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, lists_no_others, not_responded
+from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, lists_no_others, newest_kept_head, not_responded
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import note_unanswered, unanswered
 from collective.catalog.recovery.lost_entries import note_lost_entries
@@ -70,7 +70,7 @@ def _own_feed_ids(writer: FeedWriter) -> list[bytes]:
 def open_epoch(writer: FeedWriter, feed_id: bytes) -> None:
     """Open the next epoch of a feed that this home writes, or takes over, on its present end; inside a change."""
     head = writer.reader.head(feed_id)
-    kept = writer.heads_kept.newest(feed_id)
+    kept = newest_kept_head(writer, feed_id)
     left = writer.database.value("SELECT max(epoch_number) FROM abandoned WHERE feed_id = ?", feed_id) or 0
     number = max(1, head.epoch_number, kept.epoch_number if kept else 0, left) + 1
     writer.append_opening(
