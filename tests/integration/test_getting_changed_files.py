@@ -52,7 +52,7 @@ def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Fed
     alice.ok("datastore", "create", "/media")
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.mkdir()
-    for name, size_bytes in {"whole": 9_000_000, "damaged": 9_000_001, "linked": 70_000}.items():
+    for name, size_bytes in {"whole": 9_000_000, "damaged": 9_000_001, "linked": 70_000, "tagged": 70_001}.items():
         (source / name).write_bytes(os.urandom(size_bytes))
     alice.ok("put", source, "/media/all")
     alice.ok("get", "/media/all", copy)
@@ -61,6 +61,7 @@ def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Fed
     shutil.copystat(source / "damaged", copy / "damaged")
     (tmp_path / "snapshot").hardlink_to(copy / "linked")
     (copy / "whole").chmod(0o777)
+    os.setxattr(copy / "tagged", "user.removed", b"in the library")
     assert alice.ok("get", "/media/all", copy, "--json").json["resumed_bytes"] == 9_000_000
     for file in source.iterdir():
         assert (copy / file.name).read_bytes() == file.read_bytes()

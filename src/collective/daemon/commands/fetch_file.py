@@ -21,6 +21,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.tasks import finish_in_thread
+from collective.daemon.commands.local_tree import own_xattrs
 from collective.transfer.content.download import Fetcher
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
@@ -101,7 +102,7 @@ def _looks_fetched(target: Path, node: Node, xattrs: Mapping[bytes, bytes]) -> b
             stat.S_ISREG(status.st_mode)
             and (status.st_size, status.st_nlink, status.st_uid) == (node.size_bytes, 1, os.geteuid())
             and abs(status.st_mtime_ns - node.mtime_ns) <= TIME_STEP_NS
-            and all(os.getxattr(target, name) == value for name, value in xattrs.items())
+            and {one.name: one.value for one in own_xattrs(target)} == xattrs
         )
     return False
 

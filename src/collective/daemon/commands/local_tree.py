@@ -162,13 +162,13 @@ def describe(file: LocalFile) -> control_pb2.PutFile:
         if stat.S_ISLNK(status.st_mode):
             put.symlink_target = os.readlink(os.fsencode(file.source))
         else:
-            put.xattrs.extend(_own_xattrs(file.source))
+            put.xattrs.extend(own_xattrs(file.source))
     except OSError as error:
         raise Misconfigured(f"cannot read {file.source}: {error.strerror}") from error
     return put
 
 
-def _own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
+def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
     """The attributes that people and programs give; those of the system mean something on this machine alone."""
     try:
         names = [name for name in os.listxattr(source) if name.startswith("user.")]
