@@ -191,6 +191,7 @@ def test_nor_does_the_first_one(world) -> None:
     assert read(world.carol, b"/media/films/list") == b"small"
 
 
+@pytest.mark.long
 async def test_adopting_again_without_the_former_owner_names_the_command_that_works(world) -> None:
     put(world.alice, b"/media/note", b"late")
     world.adopt_without()
@@ -210,6 +211,7 @@ def empty_trash(home: Catalog) -> None:
     assert release.release_ended(home.writer, store.feed_id, release.Rule(release.ALL_OF_THEM), 0).contents
 
 
+@pytest.mark.long
 async def test_a_late_release_takes_no_adopted_file_and_brings_none_back(world) -> None:
     (late,) = put_versions(world.alice, world.old.feed_id, 1, [ALICE, CAROL])
     for film in (world.films[0], late):
@@ -223,6 +225,7 @@ async def test_a_late_release_takes_no_adopted_file_and_brings_none_back(world) 
     assert world.carol.reader.holders(world.new.feed_id, world.films[0]) == [CAROL]
 
 
+@pytest.mark.long
 async def test_a_successor_adopts_what_a_thief_may_have_written_only_on_request(world) -> None:
     world.alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=ALICE, successor=BOB))
     world.federation.sync()
@@ -251,6 +254,7 @@ def adopt_while_entries_arrive(world: LateWorld) -> None:
     world.federation.sync()
 
 
+@pytest.mark.long
 def test_a_file_that_moves_into_a_copied_folder_is_adopted(world) -> None:
     commit_path(
         world.alice, operation_id(), control_pb2.MovePath(source=b"/media/films/list", destination=b"/media/a"), ""
@@ -259,6 +263,7 @@ def test_a_file_that_moves_into_a_copied_folder_is_adopted(world) -> None:
     assert read(world.carol, b"/media/a") == b"small"
 
 
+@pytest.mark.long
 def test_grants_keep_their_folders_when_the_datastore_is_renamed_during_an_adoption(world) -> None:
     datastores.grant(world.alice.writer, b"/media/films", [feed_pb2.DELETE], f"carol@{FEDERATION}")
     datastores.rename_datastore(world.alice.writer, b"/media", b"/m")
@@ -268,6 +273,7 @@ def test_grants_keep_their_folders_when_the_datastore_is_renamed_during_an_adopt
 
 
 @pytest.mark.parametrize("change", [remove, put])
+@pytest.mark.long
 async def test_a_late_content_that_the_adopter_had_and_dropped_stays_away(world, change) -> None:
     put(world.alice, b"/media/films/late", b"late")
     adopt_while_entries_arrive(world)
@@ -275,6 +281,7 @@ async def test_a_late_content_that_the_adopter_had_and_dropped_stays_away(world,
     assert "no file" in await world.follow_hint()
 
 
+@pytest.mark.long
 async def test_a_late_content_comes_although_the_adopter_removed_an_earlier_one(world) -> None:
     put(world.alice, b"/media/films/list", b"SMALL")
     world.adopt_without()
