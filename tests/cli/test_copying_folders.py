@@ -26,7 +26,7 @@ from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
-from collective.core.errors import Misconfigured
+from collective.core.errors import Misconfigured, Refused
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, source_removal
 from collective.daemon.home import Home
@@ -268,7 +268,7 @@ def test_a_source_that_is_missing_keeps_no_other_back(library: Library, source: 
     told = json.loads(result.stdout)
     assert (told["files"], told["removed"], told["kept"]) == (3, 2, 1)
     assert "absent" in result.stderr
-    assert "could not be moved" in str(result.exception)
+    assert "could not be removed" in str(result.exception)
     assert [path.name for path in source.iterdir()] == ["open"]
 
 
@@ -833,3 +833,21 @@ def test_what_changed_after_the_listing_is_not_stored_as_it_was_listed(
     assert library.told("put", source, "/media/in", fails=True)["failed"] == [str(source / "link")]
     library.run("get", "/media/in", tmp_path / "back")
     assert shape(tmp_path / "back")[b"edited"] == shape(source)[b"edited"]
+
+
+def test_a_move_fails_when_its_source_is_renamed_after_it_was_stored(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (source / "a").write_text("content")
+    remove = source_removal.SourceRemoval.remove
+
+    def rename_then_remove(*arguments: Any) -> None:
+        if (source / "a").exists():
+            (source / "a").rename(source / "b")
+        remove(*arguments)
+
+    monkeypatch.setattr(source_removal.SourceRemoval, "remove", rename_then_remove)
+    result = library.run("put", "--move", source, "/media/in", fails=True)
+    assert isinstance(result.exception, Refused)
+    assert "removed or renamed here by another program" in result.stderr
+    assert "stayed" not in f"{result.stderr}{result.exception}"

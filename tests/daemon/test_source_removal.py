@@ -189,13 +189,6 @@ def test_a_file_whose_hard_link_was_moved_before_it_is_removed(files: dict[str, 
     assert not files["still"].source.exists()
 
 
-def test_a_file_that_another_move_has_taken_is_not_said_to_stay(files: dict[str, LocalFile]) -> None:
-    files["one"].source.unlink()
-    removal = SourceRemoval(LeftOut())
-    removal.remove([files["one"]])
-    assert (removal.removed, removal.kept) == (0, 0)
-
-
 def test_the_names_of_a_large_file_are_moved_together(files: dict[str, LocalFile]) -> None:
     """Else a library with hard links to its downloads needs its space twice."""
     ordered = SourceRemoval(LeftOut()).in_order(list(files.values()))

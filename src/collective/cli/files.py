@@ -125,12 +125,12 @@ def put(
 
 
 def _check_all_done(result: PutResult) -> None:
-    """Raises: an error of the first failure's kind, or Refused when files that should be moved are still here."""
+    """Raises: an error of the first failure's kind, or Refused when files that should be moved were not removed."""
     result.failures.raise_first("could not be stored")
     if result.kept:
         raise Refused(
-            f"{format_count(result.kept, 'file')} could not be moved and stayed here too",
-            "the lines above say why; once that is put right, the same command goes on with them",
+            f"{format_count(result.kept, 'file')} could not be removed here",
+            "the lines above say why; once that is put right, the same command goes on with what is left",
         )
 
 

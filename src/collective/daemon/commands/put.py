@@ -45,7 +45,7 @@ class PutResult:
     """What a put did; `seconds` until acknowledged locally, `level_seconds` until the level asked for.
 
     `asked` is the level waited for: the one given, else the DataStore's own. `staged` counts files that wait here,
-    `removed` the files and links that a move took away, `kept` those that it had to leave, `notes`
+    `removed` the files and links that a move took away, `kept` those that it could not remove, `notes`
     say why and what was kept under another name.
     `failures` are files that could not be stored. `refused_by_members`: no other home will take any of it.
     """

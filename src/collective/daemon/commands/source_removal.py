@@ -127,6 +127,7 @@ class SourceRemoval:
             reason = self._remove(file)
         except FileNotFoundError:
             self._left_out.add("stored, and then removed or renamed here by another program", file.source)
+            self.kept += 1  # it may be here under another name
             return
         except OSError as error:
             reason = f"it cannot be removed ({error.strerror})"
