@@ -649,6 +649,5 @@ async def test_a_wrong_address_does_not_cost_the_kept_request(
         await joining.finish_joining(home, _interrupted(home, keys, "", [via]), world.federation.clock, print)
     reply = await world.service().answer(admission_pb2.GuestRequest(join=pending.join).SerializeToString())
     monkeypatch.setattr(joining, "ask_first_as_guest", AsyncMock(return_value=read_reply(reply)))
-    monkeypatch.setattr("os.sync", lambda: None)  # it waits for all disks of the machine
     await joining.finish_joining(home, _interrupted(home, keys, "", []), world.federation.clock, print)
     assert home.is_made

@@ -21,7 +21,6 @@ INIT = "federation init --domain media.collective --member alice --endpoint none
 @pytest.fixture(autouse=True)
 def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("os.sync", lambda: None)  # it waits for all disks of the machine
 
 
 def type_at(home: str, line: str) -> str:

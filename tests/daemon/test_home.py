@@ -10,7 +10,6 @@ import subprocess
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -131,13 +130,29 @@ def test_only_what_an_interrupted_attempt_added_is_deleted(tmp_path: Path, monke
     home, kept = Home(tmp_path), ["identity/root-ca.key", "identity/member-ca.key", "catalog.db"]
     home.identity.mkdir(0o700)
     (tmp_path / kept[0]).touch()
-    monkeypatch.setattr(os, "sync", Mock(side_effect=[KeyboardInterrupt, None, None]))
+
+    def interrupt(folder: Path) -> None:
+        if folder == home.identity:
+            monkeypatch.undo()
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("collective.daemon.home.sync_folder", interrupt)
     with suppress(KeyboardInterrupt), home.being_made() as made:
         for name in (*kept, "peers.json", f"identity/{LAST_FILE}"):
             (made.path / name).touch()
     os.utime(home.database, (1, 1))
     with home.being_made(recovering=True):
         assert [name for name in (*kept, "peers.json") if (tmp_path / name).exists()] == kept
+
+
+def test_a_new_home_is_durable_without_waiting_for_other_disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced = synced_inodes(monkeypatch)
+    monkeypatch.delattr(os, "sync")
+    with Home(tmp_path / "new" / "home").being_made() as made:
+        made.heads.mkdir()
+        for path in (made.database, made.heads / "one", made.identity / LAST_FILE):
+            path.write_text("kept")
+    assert {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*")) if "lock" not in path.name} <= synced
 
 
 def test_a_users_own_folder_named_unfinished_stays(tmp_path: Path) -> None:

@@ -118,7 +118,6 @@ def test_no_step_of_an_interrupted_attempt_shows_in_the_next_home(
         shutil.copytree(tmp_path / first, killed / str(next(numbers)), ignore=open_in_sqlite)
         step(*arguments, **named)
 
-    monkeypatch.setattr(os, "sync", lambda: None)  # it waits for all disks of the machine
     with monkeypatch.context() as patch:
         for name in ("replace", "rmdir"):
             patch.setattr(os, name, partial(copy_before, getattr(os, name)))

@@ -18,7 +18,7 @@ from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, text_or_empty
+from collective.core.whole_files import replace_file, sync_folder, text_or_empty
 from collective.daemon.home_folder import (
     ADDITIONS,
     EMBEDDED_NODE,
@@ -131,6 +131,7 @@ class Home(HomeFolder):
                     replace_file(unfinished.identity / path.name, path.read_bytes(), path.stat().st_mode & 0o777)
                 yield unfinished
                 self._note_additions()
+                _sync_tree(unfinished.path)
             except BaseException as error:
                 shutil.rmtree(unfinished.path, ignore_errors=True)
                 if isinstance(error, OSError):
@@ -161,10 +162,14 @@ class Home(HomeFolder):
                 path.replace(self.path / path.name)
         for path in sorted(unfinished.identity.iterdir(), key=lambda path: path.name == LAST_FILE):
             if path.name == LAST_FILE:
-                os.sync()
+                sync_folder(self.identity)
+                sync_folder(self.path)
             path.replace(self.identity / path.name)
+        sync_folder(self.identity)
         shutil.rmtree(unfinished.path)
-        os.sync()
+        for folder in (self.path, *self.path.resolve().parents):  # they may be new too
+            with contextlib.suppress(OSError):  # a read-only root
+                sync_folder(folder)
 
     def head_folders(self, storage_path: str = "") -> tuple[list[Path], Callable[[], bool]]:
         """Where this machine keeps the signed heads: the home's own folder and its node's disk; and whether that is
@@ -374,3 +379,13 @@ class Home(HomeFolder):
         """Durable: the address at which this home joined may be the only one that it knows."""
         document = {domain: [MessageToDict(endpoint) for endpoint in ends] for domain, ends in saved.items()}
         replace_file(self.path / "peers.json", json.dumps(document, indent=2).encode() + b"\n")
+
+
+def _sync_tree(top: Path) -> None:
+    """File by file: `os.sync` would wait for every disk of the machine, also for one that hangs. Raises: OSError."""
+    for path in (*top.rglob("*"), top):
+        if path.is_dir():
+            sync_folder(path)
+        elif path.is_file():
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
