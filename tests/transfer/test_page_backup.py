@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 from obstore.store import MemoryStore
 from support.catalogs import TestFederation
+from support.pools import pooled
 from support.s3_mock import Answers, serve_answers
 
 from collective.catalog import Catalog, holdings
@@ -108,6 +109,19 @@ async def test_an_older_database_gets_the_pages_of_another_file_as_long_as_its_o
     alice.database.execute_many("INSERT INTO meta VALUES (?, ?)", recorded)
     await started(alice, file).tick(0.0)
     assert stored(alice) == old | new
+
+
+async def test_a_returning_disk_of_a_pool_hides_no_pages(alice: Catalog, file: Path, tmp_path: Path) -> None:
+    pages = add(alice, 2)
+    await started(alice, file).tick(0.0)
+    (second := tmp_path / "second").mkdir()
+    (second / "marker").touch()
+    pages |= add(alice, 2)
+    await started(alice, second / "pages").tick(0.0)
+    lose_database(alice)
+    with pooled(tmp_path / "pool", [file.parent, second], "minfreespace=1M") as pool:
+        await started(alice, pool / "pages").tick(0.0)
+        assert stored(alice) == dict(read_pages(pool / "pages")) == pages
 
 
 async def test_deleted_pages_leave_the_file(alice: Catalog, file: Path) -> None:

@@ -76,6 +76,8 @@ class PageBackup:
         own, others = await self.store.segments(self._generation)
         if not own:
             self._generation, self._is_recorded = Generation(), False
+        if self.is_restored and others <= self._restored:
+            return []
         unread = []
         # the own ones too: the other database may rely on pages in them that this one has deleted
         for segment in sorted((own | others) - self._restored) if others else ():

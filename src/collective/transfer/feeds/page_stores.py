@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeVar
 from collective.chunks import page_name
 from collective.core.disk_threads import DiskThreads
 from collective.core.errors import Unreachable
+from collective.core.pools import paths_on_branches
 from collective.core.sizes import KIB, MIB
 from collective.core.whole_files import replacing_file
 
@@ -62,20 +63,23 @@ class PageFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.name = str(path)
+        self._copies: dict[str, Path] = {}  # by segment; the first hides those on other branches of a pool
 
     async def segments(self, generation: Generation) -> tuple[set[str], set[str]]:
         """Those of the generation if it is complete, and all others."""
-        found, own = await asyncio.to_thread(self._list), {f"{generation.id:014x}-{generation.size_bytes}"}
-        return found & own, found - own
+        self._copies = await asyncio.to_thread(dict, self._list())
+        own = {f"{generation.id:014x}-{generation.size_bytes}"}.intersection(islice(self._copies, 1))
+        return own, self._copies.keys() - own
 
-    def _list(self) -> set[str]:
-        with suppress(FileNotFoundError), self._path.open("rb") as file:
-            file.seek(len(MAGIC))
-            return {f"{file.read(ID_BYTES).hex()}-{file.seek(0, os.SEEK_END)}"}
-        return set()
+    def _list(self) -> Iterator[tuple[str, Path]]:
+        copies = paths_on_branches(self._path)
+        for path in (self._path, *copies) if len(copies) > 1 else (self._path,):
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                file.seek(len(MAGIC))
+                yield f"{file.read(ID_BYTES).hex()}-{file.seek(0, os.SEEK_END)}", path
 
     async def read(self, segment: str) -> Pages:
-        return read_pages(self._path)
+        return read_pages(self._copies[segment])
 
     async def append(self, generation: Generation, batches: Batches) -> Generation:
         """Returns the generation with the batches that are durable: here all, in a bucket some."""
