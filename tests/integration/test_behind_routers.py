@@ -195,6 +195,13 @@ def test_a_film_between_two_homes_behind_routers(
     read_film(bob, alice, tmp_path, "film")
     passed = network.passed_bytes("carol") - before
     assert passed < SIZE_BYTES / 10 if direct else passed > 2 * SIZE_BYTES
+    if direct:
+        federation.connected()
+        to_bob = [*alice.prefix, "ss", "-Htn", "state", "established", "dst", network.hosts["bob"].public_address]
+        wait_for(lambda: subprocess.check_output(to_bob), "the coordinators to connect directly", 120)
+        federation.homes["carol"].stop()
+        read_film(bob, alice, tmp_path, "without-carol")
+        copy_film(alice, bob, tmp_path)
 
 
 @pytest.mark.timeout(200)

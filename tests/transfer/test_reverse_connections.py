@@ -322,6 +322,28 @@ async def test_a_home_opens_only_its_own_ports() -> None:
         await bob._call_back(ALICE, caller(f"coord@{ALICE}", connection), asked)
 
 
+async def test_without_a_third_home_only_the_callers_public_address_is_dialled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reverse_client, "punch_hole", punch := AsyncMock(side_effect=Unreachable("no answer")))
+    monkeypatch.setattr(reverse_client, "CONNECTIONS_PER_MEMBER", 1)
+    bob = ReverseClient(cast(Any, None), dict, {}, Mock(), ManualClock(), SILENT)
+
+    def ask(seen: str, source_port: int, member: str = CAROL) -> int:
+        request = lane_pb2.PunchRequest(port=lane_pb2.LINE_DATA, source_port=source_port)
+        return bob.punch_hole_alone(Mock(peer=Peer(f"coord@{member}"), seen_address=seen), request).source_port
+
+    for wrong in (("192.168.1.1:9", 80), ("127.0.0.1:9", 80), ("203.0.113.9:9", 0), ("203.0.113.9:9", 1 << 16)):
+        with pytest.raises(Unreachable):
+            ask(*wrong)
+    for _ in range(2):
+        ask("203.0.113.8:9", 5000, ALICE)
+        own_port = ask("203.0.113.9:9", 5000)
+        with pytest.raises(Full):
+            ask("203.0.113.9:9", 5001)
+        while bob._opened.total():
+            await asyncio.sleep(0)
+        punch.assert_awaited_with(own_port, "203.0.113.9", 5000)
+
+
 async def test_a_home_notices_that_nobody_takes_what_it_sends() -> None:
     """Its router may have forgotten the connection, so it checks its reverse connections at once."""
     clock = ManualClock()

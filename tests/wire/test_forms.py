@@ -76,6 +76,7 @@ ENUMS = {
         "LANE_WRITE_MANY": 47,
         "LANE_WRITE_SHARED": 48,
         "LANE_OPEN_TUNNEL": 49,
+        "LANE_PUNCH": 51,
         "LANE_FLUSH": 50,
     },
     "LinePort": {"LINE_PORT_UNSPECIFIED": 0, "LINE_CALLS": 1, "LINE_DATA": 2, "LINE_NODE": 3},

@@ -113,6 +113,7 @@ CALL_BACK = DataMethod(lane_pb2.LANE_CALL_BACK, lane_pb2.CallBackRequest, lane_p
 FORWARD = DataMethod(lane_pb2.LANE_OPEN_LINE, lane_pb2.OpenLineRequest, lane_pb2.OpenLineReply)
 PUNCH_HOLE = DataMethod(lane_pb2.LANE_MEET, lane_pb2.MeetRequest, lane_pb2.MeetReply)
 PUNCH_HOLE_BACK = DataMethod(lane_pb2.LANE_MEET_BACK, lane_pb2.MeetBackRequest, lane_pb2.MeetBackReply)
+PUNCH_HOLE_ALONE = DataMethod(lane_pb2.LANE_PUNCH, lane_pb2.PunchRequest, lane_pb2.PunchReply)
 
 OPEN_TUNNEL = BodyMethod(lane_pb2.LANE_OPEN_TUNNEL, lane_pb2.OpenTunnelRequest, lane_pb2.OpenLineReply)
 SUBMIT_TO_OWN = BodyMethod(lane_pb2.LANE_SUBMIT, submit_pb2.SubmitRequest, submit_pb2.SubmitReply)

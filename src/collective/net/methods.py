@@ -291,6 +291,12 @@ COORDINATOR_DATA: Mapping[int, Method] = {
     calls.PUNCH_HOLE.number: Method(
         CallerKind.COORDINATOR, "that the other member waits here", "the address that it is seen from"
     ),
+    calls.PUNCH_HOLE_ALONE.number: Method(
+        CallerKind.COORDINATOR,
+        "that its address is public",
+        "a free port",
+        "a connection to that address",
+    ),
 }
 """Methods of data connections that coordinators answer."""
 

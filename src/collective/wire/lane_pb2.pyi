@@ -58,6 +58,8 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     """asked BY the coordinator: give such a lease up, answered when it is"""
     LANE_FLUSH: _LaneMethod.ValueType  # 50
     """asked BY the coordinator; body: FlushMountsRequest; reply body: its reply (control.proto)"""
+    LANE_PUNCH: _LaneMethod.ValueType  # 51
+    """hole punching without a third home"""
     LANE_RENEW: _LaneMethod.ValueType  # 16
     """all leases of this connection, once a second; also tells the space left"""
     LANE_BEGIN_UPLOAD: _LaneMethod.ValueType  # 17
@@ -154,6 +156,8 @@ LANE_RECALL: LaneMethod.ValueType  # 15
 """asked BY the coordinator: give such a lease up, answered when it is"""
 LANE_FLUSH: LaneMethod.ValueType  # 50
 """asked BY the coordinator; body: FlushMountsRequest; reply body: its reply (control.proto)"""
+LANE_PUNCH: LaneMethod.ValueType  # 51
+"""hole punching without a third home"""
 LANE_RENEW: LaneMethod.ValueType  # 16
 """all leases of this connection, once a second; also tells the space left"""
 LANE_BEGIN_UPLOAD: LaneMethod.ValueType  # 17
@@ -523,6 +527,47 @@ class MeetBackReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MeetBackReply: _TypeAlias = MeetBackReply  # noqa: Y015
+
+@_typing.final
+class PunchRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PORT_FIELD_NUMBER: _builtins.int
+    SOURCE_PORT_FIELD_NUMBER: _builtins.int
+    port: Global___LinePort.ValueType
+    source_port: _builtins.int
+    def __init__(
+        self,
+        *,
+        port: Global___LinePort.ValueType = ...,
+        source_port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "source_port", b"source_port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PunchRequest: _TypeAlias = PunchRequest  # noqa: Y015
+
+@_typing.final
+class PunchReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_PORT_FIELD_NUMBER: _builtins.int
+    source_port: _builtins.int
+    def __init__(
+        self,
+        *,
+        source_port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["source_port", b"source_port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PunchReply: _TypeAlias = PunchReply  # noqa: Y015
 
 @_typing.final
 class LaneHello(_message.Message):

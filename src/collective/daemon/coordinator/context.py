@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -35,7 +36,7 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.nat_traversal import without_indirect
+from collective.transfer.peers.nat_traversal import punch_handlers, without_indirect
 from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -199,6 +200,7 @@ def open_context(
     peer_directory = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
+    dial_coordinator = partial(dial, handlers=punch_handlers(lambda: peer_directory.traversal))
     history = home.health_history()
     context = HomeContext(
         home=home,
@@ -214,7 +216,7 @@ def open_context(
         trust=trust,
         paths=paths,
         peer_directory=peer_directory,
-        coordinators=open_peer_calls(dial, peer_directory, ConnectionPool(dial, clock, paths)),
+        coordinators=open_peer_calls(dial, peer_directory, ConnectionPool(dial_coordinator, clock, paths)),
         dial=dial,
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),

@@ -12,6 +12,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.own_endpoints import machine_endpoints, own_endpoints
 from collective.daemon.router_ports import RouterPorts
 from collective.net.data.arrivals import Arrivals
+from collective.net.data.connection import DataConnection
 from collective.net.data.server import DataServer
 from collective.net.endpoints import parse_host_port
 from collective.net.port_mapping.packets import NONCE_BYTES
@@ -49,7 +50,12 @@ class InboundPaths:
         client = ReverseClient(context.dial, self._data_ports, own_ports, server.adopt, clock, context.observer)
         probes = PathProbes(context.dial, context.paths, self.places, clock)
         context.paths.on_lost += [seen.lost, lambda domain: client.check()]
-        context.peer_directory.traversal = NatTraversal(context.paths.connector, self.waiting, client, clock)
+
+        def opened(member: str) -> list[DataConnection]:
+            own = context.coordinators.connections.opened(f"coord@{member}")
+            return [one for one in (own, *server.connections_from(member)) if one and not one.is_closed]
+
+        context.peer_directory.traversal = NatTraversal(context.paths.connector, self.waiting, client, opened, clock)
         try:
             async with asyncio.TaskGroup() as group:
                 for work in (self.router.run(), seen.run(), client.run(), probes.run()):

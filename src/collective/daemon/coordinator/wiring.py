@@ -53,6 +53,7 @@ from collective.transfer.feeds.rollback_recovery import RollbackRecovery, Supers
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
 from collective.transfer.peers.handshake import Handshakes
+from collective.transfer.peers.nat_traversal import punch_handlers
 from collective.transfer.peers.path_checks import PathReportService, ReachService
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
@@ -199,6 +200,7 @@ class CoordinatorServices:
             **relay_handlers(self.storage.relay),
             **data_calls(handlers, counts),
             **self.inbound.waiting.handlers(),
+            **punch_handlers(lambda: self.context.peer_directory.traversal),
         }
         return guarded(answered, COORDINATOR_DATA, self.context.own.member_domain)
 

@@ -67,6 +67,10 @@ class DataServer:
         """Answer on a connection that was opened from here, as if it had been accepted from `whose` address."""
         self._acceptor.take(opened, whose)
 
+    def connections_from(self, member: str) -> list[DataConnection]:
+        """Of all its components, the oldest first."""
+        return [connection for connection, whose in self._open.items() if whose == member]
+
     async def stop(self) -> None:
         """Stop listening, cut every connection, end every handler. Doing so twice is fine."""
         await self._acceptor.close()

@@ -33,6 +33,7 @@ LOCAL_PROXY = "line"
 """The kind of the local proxies through which mounts and commands use their coordinator's indirect paths."""
 
 JOINED_BYTES = 256 * KIB  # read at once, each way
+PACED_BYTES = 64 * KIB  # by a relay, whose many connections may all stall
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
 LINGER_SECONDS = 60.0  # for the other side to end too, as Linux waits in FIN-WAIT-2
 BACKLOG = 16
@@ -123,7 +124,7 @@ async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], A
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):  # with Nagle's algorithm the end of an answer waits for an acknowledgement
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while rest := memoryview(await loop.sock_recv(source, JOINED_BYTES)):
+        while rest := memoryview(await loop.sock_recv(source, PACED_BYTES if pace else JOINED_BYTES)):
             while rest:
                 size_bytes = await pace(len(rest)) if pace else len(rest)
                 await loop.sock_sendall(sink, rest[:size_bytes])

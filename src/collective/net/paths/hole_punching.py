@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.net.endpoints import join_host_port, parse_host_port
 from collective.net.port_mapping.public import is_public
 from collective.net.racing import closing_on_error
+from collective.net.tls import keep_socket_alive
 
 DIAL_SECONDS = 3.0
 MOST_TRIES = 80
@@ -29,6 +30,16 @@ async def open_from_own_port(host: str, port: int) -> socket.socket:
     loop = asyncio.get_running_loop()
     family, _, _, _, address = (await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))[0]
     return await _dial(family, 0, address)
+
+
+def free_port() -> int:
+    """One from which to dial. Raises: Unreachable."""
+    try:
+        with socket.socket() as probe:
+            probe.bind(("", 0))
+            return int(probe.getsockname()[1])
+    except OSError as error:
+        raise Unreachable(f"no port is free: {error.strerror}") from error
 
 
 async def send_address(seen: socket.socket, other: socket.socket) -> None:
@@ -50,7 +61,12 @@ async def receive_address(helper: socket.socket) -> tuple[str, int]:
         host, port = parse_host_port(received.decode("ascii").removesuffix("\n"))
     except (UnicodeDecodeError, CollectiveError) as error:
         raise Unreachable("the address at which the other home is seen did not come") from error
-    if not port or not is_public(host):  # a helper that lies must not send anybody into a home network
+    return public_place(host, port)
+
+
+def public_place(host: str, port: int) -> tuple[str, int]:
+    """A member that lies must not have this home dial into a home network. Raises: Unreachable."""
+    if not 0 < port < 1 << 16 or not is_public(host):
         raise Unreachable(f"the other home is seen at {host}, where it cannot be dialled")
     return host, port
 
@@ -62,7 +78,9 @@ async def punch_hole(own_port: int, host: str, port: int) -> socket.socket:
         async with asyncio.timeout(DIAL_SECONDS):
             for _ in range(MOST_TRIES):
                 try:
-                    return await _dial(family, own_port, (host, port))
+                    with closing_on_error(await _dial(family, own_port, (host, port))) as opened:
+                        keep_socket_alive(opened)
+                    return opened
                 except OSError:  # refused or reset: the other side's first packet was not out yet
                     await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
     except TimeoutError:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -20,9 +20,14 @@ from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
+from collective.net.calls import PUNCH_HOLE_ALONE
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataCaller, DataHandler
+from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import LOCAL_PROXY, Connector
+from collective.net.paths.hole_punching import free_port, public_place, punch_hole
 from collective.net.racing import closing_on_error, first_to_succeed
-from collective.transfer.peers.reverse_client import ReverseClient
+from collective.transfer.peers.reverse_client import CALL_SECONDS, ReverseClient
 from collective.transfer.peers.reverse_server import ReverseServer
 from collective.wire import feed_pb2, lane_pb2
 
@@ -48,18 +53,19 @@ def without_indirect(saved: Mapping[str, list[feed_pb2.Endpoint]]) -> dict[str, 
 
 @dataclass
 class NatTraversal:
-    """Opens the indirect connections of one coordinator."""
+    """Opens the indirect connections of one coordinator. `connections`: its open ones to and from a member."""
 
     connector: Connector
     server: ReverseServer
     client: ReverseClient
+    connections: Callable[[str], Sequence[DataConnection]]
     clock: Clock
     _rests: dict[tuple[str, str], tuple[Backoff, str]] = field(default_factory=dict)  # member, place -> until when, why
     _rests_with: int = 0  # `client.made` when they failed
 
     def __post_init__(self) -> None:
         self.connector.add("waiting", lambda peer, place: self.server.open(peer.domain, _port(place)))
-        self.connector.add("both-dial", partial(self._unless_resting, self.client.punch_hole_to))
+        self.connector.add("both-dial", partial(self._unless_resting, self._punch_hole))
         self.connector.add("forwarded", self._forwarded)
         self.connector.add(LOCAL_PROXY, self._best)
 
@@ -81,6 +87,21 @@ class NatTraversal:
         port = place.partition("/")[2]
         attempts = [partial(self.connector.open, peer, f"{kind}/{port}") for kind in KINDS]
         return await first_to_succeed(attempts, socket.socket.close)
+
+    async def _punch_hole(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        """With a third home, which sees the ports that the routers chose. While there is none, the two exchange their
+        own ports over a connection that they punched before."""
+        try:
+            return await self.client.punch_hole_to(member, port)
+        except Unreachable:
+            known = [one for one in self.connections(member) if one.answers(PUNCH_HOLE_ALONE.number)]
+            if not known or self.client.members or self.server.has(member):  # these may not be punched ones
+                raise
+        connection = max(known, key=lambda one: one.heard_at)
+        host = parse_host_port(connection.peer_place)[0]
+        request = lane_pb2.PunchRequest(port=port, source_port=free_port())
+        reply = await PUNCH_HOLE_ALONE.ask(connection, request, CALL_SECONDS)
+        return await punch_hole(request.source_port, *public_place(host, reply.source_port))
 
     async def _forwarded(self, peer: FederatedAddress, place: str) -> socket.socket:
         opened = await self._unless_resting(self.client.forward_to, peer, place)
@@ -117,6 +138,17 @@ class NatTraversal:
             self._rests.clear()
         last_seconds = LAST_PAUSE_SECONDS[key[1].partition("/")[0]]
         return self._rests.get(key) or (Backoff(FIRST_PAUSE_SECONDS, last_seconds), "")
+
+
+def punch_handlers(traversal: Callable[[], NatTraversal | None]) -> dict[int, DataHandler]:
+    """For both ends of a connection between coordinators: of their two, only one may be a punched one."""
+
+    async def answer(caller: DataCaller, request: lane_pb2.PunchRequest) -> lane_pb2.PunchReply:
+        if (running := traversal()) is None:
+            raise Unreachable("this home is starting or stopping")
+        return running.client.punch_hole_alone(caller, request)
+
+    return {PUNCH_HOLE_ALONE.number: PUNCH_HOLE_ALONE.answered_by(answer)}
 
 
 def _port(place: str) -> lane_pb2.LinePort.ValueType:

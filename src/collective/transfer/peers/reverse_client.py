@@ -33,8 +33,8 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.data.silence import report_of
 from collective.net.endpoints import parse_host_port
-from collective.net.paths.connector import join
-from collective.net.paths.hole_punching import open_from_own_port, punch_hole, receive_address
+from collective.net.paths.connector import Connect, join
+from collective.net.paths.hole_punching import free_port, open_from_own_port, public_place, punch_hole, receive_address
 from collective.net.racing import closing_on_error, first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
 from collective.transfer.peers.dialing import Dial
@@ -52,7 +52,7 @@ HELPER_SECONDS = 12.0  # the other home waits for a third one meanwhile
 STAY_SECONDS = 300.0  # LANE_WAIT is repeated so often: its server closes what was silent for 15 minutes
 MOST_HELPERS = 3  # asked one after the other
 MOST_TASKS = 512
-CONNECTIONS_PER_MEMBER = 32  # that one member has had opened to this home
+CONNECTIONS_PER_MEMBER = 128  # to the node, or being punched; the member may ask for all other homes
 ADOPTED = frozenset({lane_pb2.LINE_CALLS, lane_pb2.LINE_DATA})
 MOST_SERVERS = 16  # to which reverse connections are kept; further members are reached through these
 Port: TypeAlias = lane_pb2.LinePort.ValueType
@@ -271,24 +271,39 @@ class ReverseClient:
         """Connect to the home that asks, receive the address of a third home, dial that, and join it to an own port."""
         reverse = self._checked(member, caller, request.port)
         helper = await _connect(reverse.place, request.token, to_punch=True)
-
-        async def punch() -> None:
-            with contextlib.suppress(CollectiveError):
-                self._end(member, await _punch(helper), request.port)
-
-        self._tasks.start(punch())
+        self._end_when_punched(member, partial(_punch, helper), request.port)
         return lane_pb2.MeetBackReply()
+
+    def punch_hole_alone(self, caller: DataCaller, request: lane_pb2.PunchRequest) -> lane_pb2.PunchReply:
+        """Dial the address from which the call comes, while the caller dials this home. Raises: Refused, Full,
+        Unreachable."""
+        member, own_port = caller.peer.member_domain, free_port()
+        self._check_room(member, request.port)
+        place = public_place(parse_host_port(caller.seen_address)[0], request.source_port)
+        self._end_when_punched(member, partial(punch_hole, own_port, *place), request.port)
+        return lane_pb2.PunchReply(source_port=own_port)
+
+    def _end_when_punched(self, member: str, punch: Connect, port: Port) -> None:
+        async def run() -> None:
+            with contextlib.suppress(CollectiveError):
+                self._end(member, await punch(), port)
+
+        self._opened[member] += 1
+        self._tasks.start(run()).add_done_callback(lambda _: self._opened.subtract([member]))
 
     def _checked(self, member: str, caller: DataCaller, port: Port) -> _Reverse:
         """The reverse connection over which a home asks. Raises: Refused, Full."""
         reverse = self._connections.get(member)
         if reverse is None or reverse.connection is not caller.connection:
             raise Refused("this home does not wait here")
+        self._check_room(member, port)
+        return reverse
+
+    def _check_room(self, member: str, port: Port) -> None:
         if port not in ADOPTED and port not in self.ports:
             raise Refused("a connection ends at this home's own ports alone")
         if self._opened[member] >= CONNECTIONS_PER_MEMBER or len(self._tasks) >= MOST_TASKS:
             raise Full(f"{member} has too many connections to this home", "close some")
-        return reverse
 
     def _end(self, member: str, opened: socket.socket, port: Port) -> None:
         """Let a connection end at an own port. Raises: Full."""
@@ -319,9 +334,7 @@ async def _punch(helper: socket.socket) -> socket.socket:
                 host, port = await receive_address(helper)
     except (OSError, TimeoutError) as error:
         raise Unreachable("the address at which the other home is seen did not come") from error
-    opened = await punch_hole(own_port, host, port)
-    keep_socket_alive(opened)
-    return opened
+    return await punch_hole(own_port, host, port)
 
 
 async def _connect(place: str, token: bytes, *, to_punch: bool = False) -> socket.socket:
