@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
@@ -134,3 +135,35 @@ async def test_chunks_are_written_while_the_disk_lists_a_folder(
     monkeypatch.setattr(Disk, "load", slow_load)
     await asyncio.to_thread(store.look)
     assert (store.has(new), store.has(failed)) == (True, False)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_no_deletion_or_read_waits_while_the_disk_lists_a_folder(
+    store: ChunkStore, monkeypatch: pytest.MonkeyPatch, is_listed: bool
+) -> None:
+    """A pool lists for minutes, and a call that waits for one counts as hung. The listing is outdated when it ends."""
+    loop, contents = asyncio.get_running_loop(), (number.to_bytes(8) for number in itertools.count())
+    in_folder = ((id_, one) for one in contents if not (id_ := chunk_id(hash_segments(memoryview(one))))[0])
+    deleted, lost, rewritten, brief = chunks = list(itertools.islice(in_folder, 4))
+    await store.put_many([deleted, lost, rewritten])
+    next(store.directory.rglob(f"{lost[0].hex()}-*")).unlink()
+
+    async def meanwhile() -> None:
+        await store.put(*brief)
+        await asyncio.to_thread(store.delete, [deleted[0], rewritten[0], brief[0]])
+        await store.put(*rewritten)
+        with pytest.raises(Corrupt):
+            await asyncio.to_thread(store.check, lost[0])
+
+    def slow_load(disk: Disk, folder: int) -> list[tuple[bytes, int]]:
+        calls = asyncio.run_coroutine_threadsafe(meanwhile(), loop)
+        assert wait([calls], 5).done
+        calls.result()
+        return [(id_, 8) for id_, _ in chunks if is_listed]
+
+    monkeypatch.setattr(store._backend, "is_local", False)
+    monkeypatch.setattr(Disk, "changed_folders", lambda _: [0])
+    monkeypatch.setattr(Disk, "load", slow_load)
+    await asyncio.to_thread(store.look)
+    assert [chunk for chunk in chunks if store.has(chunk[0])] == [rewritten]
+    assert store.missing(b"", 9) == [lost[0]]

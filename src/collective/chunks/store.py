@@ -66,7 +66,7 @@ class ChunkStore:
         self._arriving: dict[bytes, _Outcome] = {}
         self._arriving_bytes = 0
         self._leaving: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
-        self._failed: set[bytes] | None = None  # while a folder is listed: the chunks whose writes failed meanwhile
+        self._touched: set[bytes] | None = None  # while a folder is listed: the chunks written or removed meanwhile
         self._waiting_since: list[float] = []  # of each call to the disk that is under way
         self._writers = started_pool(WRITERS, "chunk-writer")
         self._brief_wait = BriefWait()
@@ -197,8 +197,7 @@ class ChunkStore:
             self._arriving_bytes -= size_bytes
             if error is None:
                 self._add(id_, size_bytes)
-            elif self._failed is not None:
-                self._failed.add(id_)
+            self._touch(id_)
         arriving.set_result(error)
 
     async def _write_uncancelled(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
@@ -414,31 +413,39 @@ class ChunkStore:
         back. Other files on a local disk stay out of the index: they may have been set aside in place."""
         unchanged = 0
         for folder in self._backend.changed_folders():
-            with contextlib.suppress(OSError), self._moving, self.timed():  # reads and the scrubber find out
+            with contextlib.suppress(OSError):  # reads and the scrubber find out
                 unchanged += self._list_folder(folder)
             if self._backend.is_local and unchanged >= LISTED_PER_LOOK:
                 return
 
     def _list_folder(self, folder: int) -> int:
-        """How many names it has if nothing changed, else 0. Writes go on meanwhile. Raises: OSError, Misconfigured."""
+        """How many names it has if nothing changed, else 0. No call waits for it. Raises: OSError, Misconfigured."""
+        touched: set[bytes] = set()
         with self._lock:
-            known, self._failed = set(self._index.in_folder(folder)), set()
+            known, self._touched = set(self._index.in_folder(folder)), touched
         try:
-            there = set(self._backend.load(folder))  # without the lock, which the event loop takes
-            self._backend.ensure_ours()
-            with self._lock:
-                for id_, size_bytes in known - there:
+            with self.timed():
+                there = set(self._backend.load(folder))
+                self._backend.ensure_ours()
+            with self._moving, self._lock:
+                gone = [chunk for chunk in known - there if chunk[0] not in touched]
+                for id_, size_bytes in gone:
                     self._index.remove(id_)
                     self._missing.add(id_, 0)
                     self._gone.add(id_, size_bytes)
                 back = [chunk for chunk in there - known if not self._backend.is_local or self._gone.size_of(chunk[0])]
                 for id_, size_bytes in back:
-                    if id_ not in self._failed:
+                    if id_ not in touched:
                         self._found(id_, size_bytes)
-            return len(there) if known <= there and not back else 0
+            return 0 if gone or back else len(there)
         finally:
             with self._lock:
-                self._failed = None
+                self._touched = None
+
+    def _touch(self, id_: bytes) -> None:
+        """A listing under way may be wrong about this chunk. The lock is held."""
+        if self._touched is not None:
+            self._touched.add(id_)
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._moving, self._lock:
@@ -474,6 +481,7 @@ class ChunkStore:
             with self._lock:
                 self._index.remove(id_)
                 self._missing.add(id_, 0)
+                self._touch(id_)
 
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
@@ -488,6 +496,7 @@ class ChunkStore:
             free = self._backend.take_out(id_, size := self.size_of(id_))
             with self._lock:
                 self._index.remove(id_)
+                self._touch(id_)
         with contextlib.suppress(OSError):  # emptied at the next opening
             free()
         return size
