@@ -44,7 +44,8 @@ class NodeHeads(FolderHeadKeeper):
         self._disk_thread = DiskThreads(1)
         self._disk_write: concurrent.futures.Future[None] | None = None  # the last that was submitted
         self._unwritten: dict[bytes, feed_pb2.Position] = {}
-        self._read_contacts: set[str] | None = None  # of all folders, when the disk was read last
+        self._read_contacts: set[str] | None = None  # of all folders: they still count while the disk is away
+        self._are_contacts_outdated = False  # a disk that was away or slow may still have the removed list
 
     def attach(self, nodes: NodeDirectory, disk_node: str) -> None:
         """From now on tell the connected nodes, on the running loop. `disk_node` is the address of the node that this
@@ -57,25 +58,31 @@ class NodeHeads(FolderHeadKeeper):
 
     def _read_disk_contacts(self) -> None:
         with suppress(Misconfigured):  # of the home's own list: `contacts` raises it
-            self._read_contacts = super().contacts()
+            if (found := super().contacts()) is not None:
+                self._read_contacts = found.union(self._read_contacts or ())
 
     def newest(self, feed_id: bytes) -> feed_pb2.Position | None:
         """Where the disk's heads reveal a loss, its list of contacts has to count too."""
         found = super().newest(feed_id)
+        self._read_disk_contacts()
         if self._disk_node:
-            self._read_disk_contacts()
+            self._disk_thread.submit(self._copy_contacts)  # `compare_heads` renews the heads of a disk that was away
         return found
 
     def contacts(self) -> set[str] | None:
         """Does not read the storage disk: the event loop asks at each member's first message."""
+        if self._are_contacts_outdated:
+            return None
         if not self._disk_node:
             return super().contacts()
         own = FolderHeadKeeper([self._own]).contacts()
         return self._read_contacts if own is None else own.union(self._read_contacts or ())
 
     def forget_contacts(self) -> None:
-        self._read_contacts = None
+        self._read_contacts, self._are_contacts_outdated = None, True
         super().forget_contacts()
+        if self._disk_node and self._is_mounted():  # again, after a copy that is under way
+            self._disk_thread.submit(FolderHeadKeeper(self._on_disk).forget_contacts)
 
     def keep_contacts(self, domains: Iterable[str]) -> None:
         """Waits for the storage disk as briefly as `keep` does, unless the home's folder refuses the list."""
@@ -83,14 +90,19 @@ class NodeHeads(FolderHeadKeeper):
         if self._disk_node:
             with suppress(Full, Misconfigured):
                 FolderHeadKeeper([self._own]).keep_contacts(domains)
+                self._are_contacts_outdated = False
                 concurrent.futures.wait([self._disk_thread.submit(self._copy_contacts)], CALL_SECONDS)
                 return
         super().keep_contacts(domains)
-        self._read_contacts = domains
+        self._read_contacts, self._are_contacts_outdated = domains, False
 
     def _copy_contacts(self) -> None:
-        if self._is_mounted() and (domains := super().contacts()) is not None:
-            FolderHeadKeeper(self._on_disk).keep_contacts(domains)
+        """Before the disk gets a head: a recovery trusts the list that lies beside the newest one."""
+        disk = FolderHeadKeeper(self._on_disk)
+        with suppress(Full, Misconfigured):
+            here, there = self.contacts() or set(), disk.contacts() or set()
+            if here - there and self._is_mounted():
+                disk.keep_contacts(here | there)
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""
@@ -127,7 +139,9 @@ class NodeHeads(FolderHeadKeeper):
     def _write_to_disk(self) -> None:
         """What fails here is left to `compare_heads`, which reports it."""
         while self._unwritten and self._is_mounted():
-            FolderHeadKeeper(self._on_disk).keep(*self._unwritten.popitem())
+            head = self._unwritten.popitem()
+            self._copy_contacts()
+            FolderHeadKeeper(self._on_disk).keep(*head)
 
     async def _send(self, node: NodeRecord, request: lane_pb2.KeepHeadRequest) -> None:
         assert self._nodes is not None
