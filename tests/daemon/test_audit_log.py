@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 import resource
+import stat
+from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
@@ -235,3 +240,57 @@ def test_changes_outlast_the_scans_of_nine_friends(tmp_path: Path, monkeypatch: 
     for _ in range(8):
         log.note("ShareRights", outcome="refused" * 300)
     assert len(list(tmp_path.iterdir())) <= 6
+
+
+@pytest.fixture
+def full_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AuditLog:
+    """Its next line moves three changes to the older log."""
+    log = AuditLog(tmp_path, ManualClock())
+    log.note("GrantRights")
+    log.note("GrantRights")
+    monkeypatch.setattr(audit_log, "FILE_BYTES", 1)
+    monkeypatch.setattr(audit_log, "FILES_KEPT", 1)
+    log.note("RevokeRights")
+    monkeypatch.setattr(audit_log, "FILE_BYTES", 2000)
+    return log
+
+
+def changes(folder: Path) -> list[str]:
+    older = list(read_audit(folder, audit_log.OLDER))
+    assert not verify_audit(older)[1]
+    return [one["event"] for one in map(json.loads, [*older, *read_audit(folder)]) if one["event"] != "file.opened"]
+
+
+@pytest.mark.parametrize("lost_bytes", [0, 10])
+def test_a_crash_while_changes_move_repeats_none(full_log: AuditLog, tmp_path: Path, lost_bytes: int) -> None:
+    with patch.object(Path, "unlink", side_effect=SystemExit), pytest.raises(SystemExit):
+        full_log.note("file.opened", path="x" * 2000)
+    older = tmp_path / "audit.older.jsonl"
+    os.truncate(older, older.stat().st_size - lost_bytes)
+    AuditLog(tmp_path, ManualClock())
+    assert changes(tmp_path) == ["GrantRights", "GrantRights", "RevokeRights"]
+
+
+@pytest.mark.parametrize("is_kind", [stat.S_ISREG, stat.S_ISDIR])
+def test_a_file_stays_until_its_changes_are_synced(full_log: AuditLog, is_kind: Callable[[int], bool]) -> None:
+    def fsync(descriptor: int) -> None:
+        if is_kind(os.fstat(descriptor).st_mode):
+            raise OSError(errno.ENOSPC, "full")
+
+    with patch("os.fsync", fsync):
+        full_log.note("file.opened", path="x" * 2000)
+    assert entries(full_log.folder)[0]["event"] == "GrantRights"
+
+
+def test_the_log_is_bounded_while_changes_cannot_move(full_log: AuditLog, tmp_path: Path) -> None:
+    (tmp_path / "audit.older.jsonl").mkdir()
+    for _ in range(4):
+        full_log.note("file.opened", path="x" * 2000)
+    assert len(list(tmp_path.glob("audit-*"))) == 2
+
+
+def test_new_hashes_do_not_hide_that_a_line_was_changed(full_log: AuditLog, tmp_path: Path) -> None:
+    (old,) = tmp_path.glob("audit-*")
+    old.write_bytes(old.read_bytes().replace(b"Grant", b"Revoke", 1))
+    full_log.note("file.opened", path="x" * 2000)
+    assert "audit.damaged" in changes(tmp_path)

@@ -17,7 +17,8 @@ from collective.core.sizes import format_count, parse_duration
 from collective.daemon.audit_log import OLDER, RECENT, read_audit, verify_audit
 from collective.daemon.runtime import SystemClock
 
-HIDDEN = ("time", "event", "by", "outcome", "previous")
+LINKS = ("previous", "source")  # to other lines
+HIDDEN = ("time", "event", "by", "outcome", *LINKS)
 
 
 @click.command()
@@ -63,7 +64,7 @@ def _line(document: dict[str, Any]) -> str:
 
 
 def _is_about(document: dict[str, Any], member: str, path: str) -> bool:
-    if member and not any(member.lower() in str(value).lower() for key, value in document.items() if key != "previous"):
+    if member and not any(member.lower() in str(value).lower() for key, value in document.items() if key not in LINKS):
         return False
     there = str(document.get("path", ""))
     return not path or there == path or there.startswith(path.rstrip("/") + "/")

@@ -2,7 +2,7 @@
 
 Of a member's refusals in one DataStore the first has a line; the others are counted, and have one together.
 Nine friends who scan 65,000 files each fill all the files that are kept. So before a file is deleted, its lines about
-changes move to a second log of the same form.
+changes move to a second log of the same form. There `source` names the file and line that each came from.
 
 One JSON object a line; `previous` is the SHA-256 of the line before, which reveals a changed or missing line. A program
 that may write the file can rewrite all of it: a copy elsewhere, or the last hash on paper, proves more.
@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import SILENT, Field, Observer, Severity
+from collective.core.whole_files import sync_folder
 from collective.daemon.log_files import open_log_file
 from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
@@ -95,6 +97,8 @@ class AuditLog:
         if not lines and (full := _old_files(self.folder, self.name)):
             lines = full[-1].read_bytes().splitlines(keepends=True)
         self._previous = sha256(lines[-1]).hexdigest() if lines else ""
+        self._last_line_at_start = b"".join(lines[-1:])
+        self._delete_oldest()  # a crash may have interrupted it
 
     @property
     def _path(self) -> Path:
@@ -104,10 +108,13 @@ class AuditLog:
         """One line. Values are plain; nothing secret stands in them."""
         self._append([(event, fields)])
 
-    def sync(self) -> None:
-        """Make the lines so far durable, as the changes are that they name. A disk that fails has its own finding."""
+    def sync(self) -> bool:
+        """Make the lines so far durable; whether that worked. A disk that fails has its own finding."""
         with suppress(OSError), open_log_file(self._path) as file:
             os.fsync(file.fileno())
+            sync_folder(self.folder)  # the file may be new
+            return not self._unwritten
+        return False
 
     def close(self) -> None:
         """Write what was only counted or buffered so far."""
@@ -154,22 +161,34 @@ class AuditLog:
             self.sync()  # no later one reaches this file
             last = max(map(_number, _old_files(self.folder, self.name)), default=0)  # the clock may be set back
             self._path.rename(self.folder / f"{self.name}-{max(last + 1, int(self.clock.wall() * 1000))}.jsonl")
-            for old in _old_files(self.folder, self.name)[:-FILES_KEPT]:
-                if self.name == OLDER or AuditLog(self.folder, self.clock, self.observer, OLDER).copy_changes(old):
-                    old.unlink()
+            self._delete_oldest()
+
+    def _delete_oldest(self) -> None:
+        """A file whose changes cannot be moved stays, until twice as many are kept."""
+        with suppress(OSError):  # the next full file tries again
+            surplus = _old_files(self.folder, self.name)[:-FILES_KEPT]
+            for old in surplus:
+                must_move = self.name == RECENT and old in surplus[-FILES_KEPT:]
+                if must_move and not AuditLog(self.folder, self.clock, self.observer, OLDER).copy_changes(old):
+                    return
+                old.unlink()
 
     def copy_changes(self, source: Path) -> bool:
-        """Append a file's lines that are not about reads, with their times; whether that worked. Raises: OSError."""
-        events = []
-        for line in source.read_bytes().splitlines():
+        """Append a file's lines that are not about reads, with their times; whether that worked. After a new opening it
+        continues where an earlier attempt ended. Raises: OSError."""
+        lines, events = source.read_bytes().splitlines(keepends=True), []
+        # `verify_audit` would take the event loop a third of a second
+        if not all(sha256(before).hexdigest().encode() in line for before, line in pairwise(lines)):
+            events.append(("audit.damaged", {"file": source.name}))
+        for number, line in enumerate(lines, 1):
             if _READS not in line:
                 with suppress(ValueError, LookupError, TypeError):  # a damaged line
-                    document = json.loads(line)
-                    events.append((document["event"], document))
-        if events:
-            self._append(events)
-            self.sync()
-        return not self._unwritten
+                    document, place = json.loads(line), f"{source.name}:{number}"
+                    events.append((document["event"], {**document, "source": place}))
+                    if f'"source": "{place}"'.encode() in self._last_line_at_start:
+                        events.clear()
+        self._append(events)
+        return self.sync()
 
     def note_opened(self, caller: str, version_ids: Iterable[bytes], describe: Callable[[bytes], str]) -> None:
         """Files that another member opened; the same again within a while is one. `describe` tells a version's path.
