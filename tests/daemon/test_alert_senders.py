@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import datetime
 import http.server
@@ -222,7 +223,7 @@ async def test_two_receivers_at_one_server_get_every_alert(receiver: Receiver) -
     service = AlertService("alice.media.collective", list(alert_senders(config)), {}, 600, SILENT)
     await service.look([HOSTILE], 0)
     await service.look([HOSTILE], 600)
-    assert [path[-1] for path, _, _ in receiver.got] == ["A", "B"]
+    assert sorted(path[-1] for path, _, _ in receiver.got) == ["A", "B"]
 
 
 @pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
@@ -330,13 +331,31 @@ def test_the_status_of_an_answer_is_enough(receiver: Receiver) -> None:
     assert sender.send(ALERT) == ""
 
 
-def test_a_message_has_a_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that sends a byte now and then meets no timeout of the socket."""
-    monkeypatch.setattr("collective.daemon.alert_senders.DEADLINE_SECONDS", 0.05)
-    with Receiver(("127.0.0.1", 0), Mailbox) as never_accepts:
-        (sender,) = alert_senders(email_to(never_accepts))
-        with pytest.raises(Unreachable, match="did not accept"):
-            sender.send(ALERT)
+@pytest.mark.parametrize("is_accepted", [True, False])
+async def test_an_overdue_message_is_repeated_only_if_it_fails(
+    monkeypatch: pytest.MonkeyPatch, is_accepted: bool
+) -> None:
+    """Three IPv6 addresses without a route take a minute, each time, before the IPv4 address accepts."""
+    monkeypatch.setattr("collective.daemon.coordinator.health_watch.DEADLINE_SECONDS", 0.1)
+    answers, sent = threading.Event(), []
+
+    def send(alert: object) -> str:
+        sent.append(alert)
+        assert answers.wait(5)
+        if not is_accepted and len(sent) == 1:
+            raise Refused("later")
+        return ""
+
+    service = AlertService("alice.media.collective", [AlertSender("slow", send)], {}, 600, SILENT)
+    for _ in range(4):
+        assert not await service.look([HOSTILE], 3600)
+    assert "did not accept" in service.findings()[0].message
+    answers.set()
+    async with asyncio.timeout(5):
+        while service.findings():
+            await service.look([HOSTILE], 3600)
+    assert not await service.look([HOSTILE], 3600)
+    assert len(sent) == (1 if is_accepted else 2)
 
 
 async def test_a_slow_receiver_delays_no_other() -> None:

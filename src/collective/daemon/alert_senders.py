@@ -18,15 +18,13 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from collective.core.disk_threads import DiskThreads
-from collective.core.errors import Refused, Unreachable
+from collective.core.errors import Refused
 from collective.daemon.config_notify import TLS_PORT, AlertsSection, EmailConfig, WebhookConfig
 from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, unreachable
 from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port
 
 SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
-DEADLINE_SECONDS = 45.0  # for a whole message; a coordinator that stops waits 50
 
 
 class AlertSender(NamedTuple):
@@ -43,32 +41,13 @@ class AlertSender(NamedTuple):
 def alert_senders(config: AlertsSection) -> Iterator[AlertSender]:
     """All that are configured."""
     if config.email is not None:
-        yield AlertSender(f"e-mail to {', '.join(config.email.to)}", _with_deadline(partial(_send_email, config.email)))
+        yield AlertSender(f"e-mail to {', '.join(config.email.to)}", partial(_send_email, config.email))
     taken: Counter[str] = Counter()  # receivers may differ in their secrets alone
     for webhook in config.webhooks:
         url = urlsplit(webhook.url)  # its path may be all that a stranger needs: ntfy's topic, apprise's key
         name = f"{webhook.type} at {url.scheme}://{url.netloc.rpartition('@')[2]}"
         taken[name] += 1
-        send = _with_deadline(partial(_send_webhook, webhook))
-        yield AlertSender(name if taken[name] == 1 else f"{name} ({taken[name]})", send)
-
-
-def _with_deadline(send: Callable[[Alert], str]) -> Callable[[Alert], str]:
-    """A socket's timeout begins anew with each byte. A call that is overdue is left behind, one at most."""
-    thread = DiskThreads(1)
-
-    def limited(alert: Alert) -> str:
-        try:
-            call = thread.submit(partial(send, alert))
-        except RuntimeError:  # at the machine's thread limit
-            return send(alert)
-        try:
-            return call.result(DEADLINE_SECONDS)
-        except TimeoutError:
-            call.cancel()
-            raise Unreachable(f"it did not accept the message within {DEADLINE_SECONDS:.0f} s") from None
-
-    return limited
+        yield AlertSender(name if taken[name] == 1 else f"{name} ({taken[name]})", partial(_send_webhook, webhook))
 
 
 def _send_email(config: EmailConfig, alert: Alert) -> str:

@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.disk_threads import DiskThreads
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.background import guarded
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
-from collective.health.alerts import AlertState
+from collective.health.alerts import AlertState, DueAlerts
 from collective.health.history import HealthHistory
 
 if TYPE_CHECKING:
@@ -26,6 +29,7 @@ LOOK_SECONDS = 30.0  # an outage of 43 minutes uses up a month's tolerance
 REST_FACTOR = 200  # where counting millions of files takes a second, it is done every few minutes
 MOST_SECONDS = 300.0
 SAVE_SECONDS = 600.0
+DEADLINE_SECONDS = 45.0  # for a whole message; a coordinator that stops waits 50
 
 
 def configured_senders(config: AlertsSection) -> list[AlertSender]:
@@ -47,6 +51,7 @@ class AlertService:
     after_seconds: float
     observer: Observer
     _problems: dict[str, Finding] = field(default_factory=dict)  # by sender: what went wrong with its last message
+    _overdue: dict[str, tuple[DueAlerts, Future[str]]] = field(default_factory=dict)  # by sender: still being sent
 
     def __post_init__(self) -> None:
         names = {sender.name for sender in self.senders}
@@ -62,12 +67,17 @@ class AlertService:
 
     async def _send_alerts(self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
         state = self.states.setdefault(sender.name, AlertState())
-        # that this very way is closed can be reported by the others alone
-        due = state.look([one for one in findings if one.subject != sender.name], elapsed_seconds, self.after_seconds)
-        if not due:
-            return False
+        if late := self._overdue.get(sender.name):  # it may yet be accepted, and must not be repeated then
+            due, call = late
+            if not call.done():
+                return False
+            del self._overdue[sender.name]
+        else:
+            others = [one for one in findings if one.subject != sender.name]  # it cannot report its own failure
+            if not (due := state.look(others, elapsed_seconds, self.after_seconds)):
+                return False
         try:
-            missed = await asyncio.to_thread(sender.send, write_alert(self.home, due))
+            missed = call.result() if late else await self._send(sender, due)
         except CollectiveError as error:
             state.failed()
             what = f"alerts do not arrive ({sender.name}): {error.message}"
@@ -83,6 +93,21 @@ class AlertService:
             self._problems[sender.name] = Finding("warning", what, mend, "alerts-missed", sender.name)
         self.observer.info("alerts.sent", to=sender.name, new=len(due.new), over=len(due.over), missed=missed)
         return True
+
+    async def _send(self, sender: AlertSender, due: DueAlerts) -> str:
+        """A socket's timeout begins anew with each byte. Raises: as `sender.send`; Unreachable when it is overdue."""
+        send = partial(sender.send, write_alert(self.home, due))
+        try:
+            with contextlib.closing(DiskThreads(1)) as thread:
+                call = thread.submit(send)
+        except RuntimeError:  # at the machine's thread limit
+            return await asyncio.to_thread(send)
+        try:
+            return await asyncio.to_thread(call.result, DEADLINE_SECONDS)
+        except TimeoutError:
+            if not call.cancel():
+                self._overdue[sender.name] = due, call
+            raise Unreachable(f"it did not accept the message within {DEADLINE_SECONDS:.0f} s") from None
 
     def findings(self) -> list[Finding]:
         """Ways of sending that fail."""
