@@ -17,11 +17,12 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.relay import ChunkPrefix, RelayService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
+HEAD = lane_pb2.KeepHeadRequest(feed_id=bytes(32), head=feed_pb2.Position(seq=1).SerializeToString())
+
 
 @pytest.mark.parametrize("call", ["os.statvfs", "os.fsync"])
 async def test_the_status_names_a_hung_disk_until_it_answers(world: World, call: str) -> None:
     service, request = (await world.node("alice")).service, lane_pb2.NodeStatusRequest()
-    head = lane_pb2.KeepHeadRequest(feed_id=bytes(32), head=feed_pb2.Position(seq=1).SerializeToString())
     hangs, answers = threading.Event(), threading.Event()
 
     def hang(_: object) -> None:
@@ -30,7 +31,7 @@ async def test_the_status_names_a_hung_disk_until_it_answers(world: World, call:
         raise OSError
 
     with patch(call, hang), patch("collective.transfer.nodes.service.HUNG_SECONDS", 0.0):
-        asking = service.keep_head(Mock(), head) if call == "os.fsync" else service.status(Mock(), request)
+        asking = service.keep_head(Mock(), HEAD) if call == "os.fsync" else service.status(Mock(), request)
         first = asyncio.create_task(asking)
         await asyncio.to_thread(hangs.wait)
         with pytest.raises(Misconfigured, match="has not answered"):
@@ -64,6 +65,46 @@ async def test_the_status_names_a_disk_that_hangs_in_the_background(world: World
     ):
         await asyncio.to_thread(work[call])
     assert "has not answered" in str(refusals[0])
+
+
+@pytest.mark.parametrize("written", ["chunk", "head"])
+async def test_a_disk_that_finishes_writes_is_not_hung(world: World, written: str) -> None:
+    """At 3 MB/s the last of 24 queued chunks waits for over a minute."""
+    service, encrypted = (await world.node("alice")).service, memoryview(os.urandom(5000))
+    service.clock = clock = Mock(monotonic=lambda: 0.0)
+
+    async def write() -> None:
+        if written == "head":
+            await service.keep_head(Mock(), HEAD)
+        else:
+            await service._store(b"upload", "bob", [(chunk_id(hash_segments(encrypted)), encrypted)])
+
+    async def is_hung(waited_seconds: float) -> bool:
+        with patch.object(service.store, "longest_wait_seconds", lambda: waited_seconds):
+            (answer,) = await asyncio.gather(
+                service.status(Mock(), lane_pb2.NodeStatusRequest()), return_exceptions=True
+            )
+        return isinstance(answer, Misconfigured)
+
+    await write()
+    assert not await is_hung(200)
+    assert await is_hung(601), "one disk of a pool"
+    clock.monotonic = lambda: 61.0
+    await write()  # it is there already, and shows nothing about the disk
+    assert await is_hung(61)
+
+
+async def test_the_coordinator_does_not_wait_behind_readers(world: World) -> None:
+    service, answers = (await world.node("alice")).service, threading.Event()
+    reads = [asyncio.get_running_loop().run_in_executor(None, answers.wait) for _ in range(32)]
+    try:
+        async with asyncio.timeout(5):
+            await service.keep_head(Mock(), HEAD)
+            assert (await service.heads(Mock(), lane_pb2.HeadsRequest())).heads
+            await service.chunks(Mock(), b"", memoryview(b""))
+    finally:
+        answers.set()
+        await asyncio.gather(*reads)
 
 
 async def test_an_upload_is_not_refused_for_one_late_status() -> None:
