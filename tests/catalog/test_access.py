@@ -81,6 +81,12 @@ def test_homes_with_room_are_the_hosts(federation: TestFederation) -> None:
     assert hosts() == ["erin", "fay"]
     offer("bob", 0)
     assert hosts() == ["erin", "fay"]
+    offer("dave", 10**9)
+    assert hosts() == ["dave", "erin"]
+    for gone, wanted in (["dave", "erin"], ["bob", "dave", "erin", "fay"]), ([], ["dave", "erin"]):
+        alice.writer.gone_members = frozenset(f"{name}.{FEDERATION}" for name in gone)
+        maintenance.maintain(alice.writer, federation.clock.wall())
+        assert hosts() == wanted, "a home that has left still states its room"
 
 
 def test_a_grant_opens_what_came_before(federation: TestFederation) -> None:

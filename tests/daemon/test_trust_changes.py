@@ -67,7 +67,7 @@ async def test_the_key_is_rotated_in_the_first_round_after_a_grant_expires(tmp_p
         end = int(clock.wall() + 1) * 1000
         datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective", valid_until=end)
         federation.sync()
-        maintenance = Maintenance(Mock(catalog=alice, clock=clock), Mock(), AsyncMock())
+        maintenance = Maintenance(Mock(catalog=alice, clock=clock), Mock(), AsyncMock(gone=frozenset))
         maintenance._check_replaced = Mock()
         await maintenance._tend()
         assert alice.reader.store(store.feed_id).key_name == store.key_name

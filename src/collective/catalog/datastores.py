@@ -205,8 +205,16 @@ def moved_aside(writer: FeedWriter, path: bytes) -> list[tuple[str, bytes, bytes
 
 
 def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
-    """Copies go to hosts alone, so members with room for some come first; the others can pass the history on."""
+    """Copies go to hosts alone, so members with room for some come first; the others can pass the history on.
+    A host that is gone stays one, since it may return, and the next member is added."""
     left_out = {writer.own_domain, *awaiting_confirmation(writer.reader)}
+    hosts = _best_hosts(writer, feed_id, replicas, left_out)
+    if hosts & writer.gone_members:
+        hosts |= _best_hosts(writer, feed_id, replicas, left_out | writer.gone_members)
+    return sorted(hosts)
+
+
+def _best_hosts(writer: FeedWriter, feed_id: bytes, replicas: int, left_out: set[str]) -> set[str]:
     others = [member for member in writer.reader.active_members().values() if member.domain not in left_out]
     wanted = len(writer.choose_hosts(feed_id, replicas, [member.domain for member in others]))
     use = {member.domain: _use_as_host(writer, member) for member in others}
@@ -215,7 +223,7 @@ def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
         alike = [domain for domain, found in use.items() if found == best]
         most = min(wanted, max(HOSTS_AT_LEAST, replicas)) if hosts else wanted
         hosts += writer.choose_hosts(feed_id, replicas, alike)[: max(0, most - len(hosts))]
-    return sorted(hosts)
+    return set(hosts)
 
 
 def _use_as_host(writer: FeedWriter, member: Member) -> int:

@@ -80,6 +80,7 @@ class FeedWriter:
         self.observer = observer
         self._log = RareEvents(observer, clock)
         self.choose_hosts = choose_hosts
+        self.gone_members: frozenset[str] = frozenset()  # whose copies are made anew; a coordinator sets it
         self.heads_kept = heads
         self.member_responses = rollback_check.Responses()
         self.files_by_member = FileUsage()

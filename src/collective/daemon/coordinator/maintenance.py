@@ -107,6 +107,7 @@ class Maintenance:
     async def _tend(self) -> None:
         """Decrypt entries whose key arrived after them, in slices on the writer thread, then take care of the rest.
         Waiters are notified periodically."""
+        self._catalog.writer.gone_members = frozenset(self._placement.gone())
         steps = maintenance.open_waiting(self._catalog.writer)
 
         def care() -> bool | None:
