@@ -71,7 +71,6 @@ async def test_the_status_names_a_disk_that_hangs_in_the_background(world: World
 async def test_a_disk_that_finishes_writes_is_not_hung(world: World, written: str) -> None:
     """At 3 MB/s the last of 24 queued chunks waits for over a minute."""
     service, encrypted = (await world.node("alice")).service, memoryview(os.urandom(5000))
-    service.clock = clock = Mock(monotonic=lambda: 0.0)
 
     async def write() -> None:
         if written == "head":
@@ -86,11 +85,13 @@ async def test_a_disk_that_finishes_writes_is_not_hung(world: World, written: st
             )
         return isinstance(answer, Misconfigured)
 
-    await write()
+    with patch("collective.chunks.store.BUSY_SECONDS", 0.0):
+        await write()
     assert not await is_hung(200)
     assert await is_hung(601), "one disk of a pool"
-    clock.monotonic = lambda: 61.0
-    await write()  # it is there already, and shows nothing about the disk
+    service.store.progress_at -= 61
+    with patch("collective.chunks.store.BUSY_SECONDS", 60.0):
+        await write()  # a quick call shows nothing about the disk
     assert await is_hung(61)
 
 
@@ -135,3 +136,34 @@ async def test_reads_of_a_hung_disk_leave_the_shared_threads_free() -> None:
         reads = [relay.read_beginnings(f"member {number}", hung) for number in range(32)]
         found = await asyncio.gather(*reads, meanwhile())
     assert found[0] == [(b"list", b"bytes")]
+
+
+async def test_a_busy_disk_is_not_read_on_the_event_loop(world: World) -> None:
+    store, encrypted = (await world.node("alice")).store, memoryview(os.urandom(5000))
+    await store.put(id_ := chunk_id(hash_segments(encrypted)), encrypted)
+    hashes = store.read_hashes(id_)
+    with store.timed(), patch("collective.chunks.store.BUSY_SECONDS", 0.0):
+        assert store.read_cached_hashes(id_) is None
+    assert store.read_cached_hashes(id_) == hashes
+
+
+async def test_no_chunk_is_written_during_a_slow_commit(world: World) -> None:
+    node, syncs, answers = await world.node("alice"), threading.Event(), threading.Event()
+
+    def slow_sync(_: object) -> None:
+        syncs.set()
+        assert answers.wait(30)
+
+    def put() -> asyncio.Task[bool]:
+        encrypted = memoryview(os.urandom(5000))
+        return asyncio.create_task(node.store.put(chunk_id(hash_segments(encrypted)), encrypted))
+
+    with patch("os.fsync", slow_sync), patch("collective.chunks.group_commit.SLOW_SECONDS", 0.0):
+        first = put()
+        assert await asyncio.to_thread(syncs.wait, 30)
+        before, second = set(node.folder.rglob("*")), put()
+        await asyncio.wait([second], timeout=0.1)
+        during = set(node.folder.rglob("*"))
+        answers.set()
+        await asyncio.gather(first, second)
+    assert during == before

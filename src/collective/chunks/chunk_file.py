@@ -162,6 +162,8 @@ class OpenFile:
         self._is_direct = True  # until the file system says no
         self._is_cached = True  # until a long read shows otherwise
         self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if descriptor is None else descriptor
+        with contextlib.suppress(OSError):  # only the file's owner may
+            fcntl.fcntl(self.descriptor, fcntl.F_SETFL, os.O_NOATIME)  # else even a cached read waits for the journal
         self.opened_at = time.monotonic()
         self.hashes = b""  # the verified list, once it was asked for
         self.dropped = False  # by the cache of descriptors

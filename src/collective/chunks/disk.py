@@ -337,6 +337,7 @@ class Disk:
 
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""
+        self._committer.wait_if_slow()
         written = []
         for id_, encrypted, hashes, settle in chunks:
             temporary = self._temporary_file(id_)

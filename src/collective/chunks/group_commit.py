@@ -15,6 +15,7 @@ import errno
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ from collective.core.whole_files import sync_folder
 
 GROUP_BYTES = 64 << 20
 GROUP_FILES = 1024  # bounds how long the first of many small files waits
+SLOW_SECONDS = 1.0  # of a commit; then writers pause, since each of its syncs waits behind all that they queue
 FEW_FILES = 4  # up to here each file is synced by itself: syncfs also waits for other programs' data
 
 
@@ -51,8 +53,14 @@ class GroupCommitter:
         self._closing = threading.Lock()
         self._closed = False
         self._has_failed = False
+        self._under_way: tuple[float, threading.Event] | None = None  # when the commit began, and its end
         self._thread = threading.Thread(target=self._work, name="durability", daemon=True)
         self._thread.start()
+
+    def wait_if_slow(self) -> None:
+        """Backpressure, before files are written: wait for the end of a commit that takes long."""
+        if (commit := self._under_way) and time.monotonic() - commit[0] > SLOW_SECONDS:
+            commit[1].wait()
 
     def submit(self, *files: WrittenFile) -> None:
         """Make written files durable, in one group; their descriptors are closed here."""
@@ -90,7 +98,9 @@ class GroupCommitter:
                 group += files
                 size_bytes += sum(file.size_bytes for file in files)
             if group:
+                self._under_way = time.monotonic(), (ended := threading.Event())
                 self._commit(group)
+                ended.set()
 
     def _commit(self, group: list[WrittenFile]) -> None:
         descriptors = [file.descriptor for file in group]

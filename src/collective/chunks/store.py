@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,7 +30,7 @@ from collective.chunks.backend import (
     StoredChunk,
     store_fault,
 )
-from collective.chunks.chunk_file import BriefWait, BrokenFileError, trailer_bytes
+from collective.chunks.chunk_file import BriefWait, BrokenFileError, OpenFile, trailer_bytes
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
@@ -42,6 +43,7 @@ from collective.core.tasks import finish
 from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
+BUSY_SECONDS = 0.25  # a call that takes longer shows a busy disk
 CHECKS_AT_ONCE = 8  # of small chunks in a bucket, where each waits for a round trip
 SMALL_CHUNK_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // CHECKS_AT_ONCE  # together they take the memory of one large chunk
 LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
@@ -57,6 +59,7 @@ class ChunkStore:
         self.marker = backend.marker
         self.heads = backend.heads
         self.is_scrubbed = backend.is_scrubbed
+        self.progress_at = -math.inf  # when a slow `timed` call last succeeded; a quick one may not have used the disk
         self._backend = backend
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
@@ -114,6 +117,8 @@ class ChunkStore:
         self._waiting_since.append(since := time.monotonic())
         try:
             yield
+            if (now := time.monotonic()) - since > BUSY_SECONDS:
+                self.progress_at = now
         finally:
             self._waiting_since.remove(since)
 
@@ -226,7 +231,8 @@ class ChunkStore:
                 verified.append(NewChunk(id_, view, hashes, settle))
             else:
                 settle(Corrupt("the bytes of a chunk are not the ones its id names"))
-        self._backend.write(verified)
+        with self.timed():
+            self._backend.write(verified)
 
     # ------------------------------------------------------------ reading
 
@@ -273,7 +279,7 @@ class ChunkStore:
         list_bytes = trailer_bytes(size_bytes) - 1 if hashes else 0
         start, wanted = range_of(size_bytes, first, count, memory[list_bytes:])
         out = memory[list_bytes : list_bytes + wanted]
-        if (file := self._backend.open_at_once(id_, size_bytes)) is None:
+        if (file := self._open_at_once(id_, size_bytes)) is None:
             return None
 
         def is_there() -> bool:  # both are asked for, so that the disk reads them at the same time
@@ -304,7 +310,7 @@ class ChunkStore:
 
         Never waits for the disk, so an event loop may call it, and sets nothing aside. Raises: NotFound, ValueError.
         """
-        if file := self._backend.open_at_once(id_, self.size_of(id_)):
+        if file := self._open_at_once(id_, self.size_of(id_)):
             with file:
                 return file.read_cached(memory, *range_of(file.size_bytes, first, count, memory))
         return None
@@ -316,10 +322,15 @@ class ChunkStore:
 
     def read_cached_hashes(self, id_: bytes) -> bytes | None:
         """As `read_hashes`, without waiting for the disk; None if that is needed, also to set the chunk aside."""
-        if file := self._backend.open_at_once(id_, self.size_of(id_)):
+        if file := self._open_at_once(id_, self.size_of(id_)):
             with file, contextlib.suppress(BrokenFileError):
                 return file.cached_hash_list(id_) or None
         return None
+
+    def _open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
+        """None on a busy disk: a cache miss starts a read, which blocks while the disk's queue is full."""
+        is_busy = self.is_scrubbed and self.longest_wait_seconds() > BUSY_SECONDS
+        return None if is_busy else self._backend.open_at_once(id_, size_bytes)
 
     def check(self, id_: bytes) -> None:
         """Read the whole chunk from the disk and check every segment. Raises: NotFound, Corrupt (it is set aside)."""

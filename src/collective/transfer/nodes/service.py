@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import os
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -69,7 +69,7 @@ SMALL_PUSHES_AT_ONCE = 48  # … and beside them small ones, which wait for sync
 SMALL_PUSH_BYTES = 512 * KIB
 PUSH_CHUNK_TIMEOUT_SECONDS = 900.0  # 8 MiB at a tenth of the least --bwlimit; a dead line is noticed within seconds
 HUNG_SECONDS = 60.0  # for one read or write; a busy USB disk may take half of it for a sync
-BUSY_SECONDS = 600.0  # the same while other writes finish: 256 MiB that are queued at 0.5 MB/s
+BUSY_SECONDS = 600.0  # the same while other slow calls finish: 256 MiB that are queued at 0.5 MB/s
 SHORT_SEGMENTS = 2  # so many are answered in the step in which they are asked for
 
 
@@ -94,7 +94,6 @@ class NodeService:
 
     def __post_init__(self) -> None:
         self._instance_id = os.urandom(8)
-        self._synced_at = -math.inf  # when a write last became durable; a read may come from the page cache
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
         self._status_thread = started_pool(1, "status")  # reads may occupy all others
@@ -102,7 +101,7 @@ class NodeService:
 
     def _refuse_if_hung(self, kind: type[CollectiveError] = Unreachable) -> None:
         """Raises: `kind` while a call to the disk is overdue. An object store has timeouts of its own."""
-        is_busy = self.clock.monotonic() - self._synced_at < HUNG_SECONDS
+        is_busy = time.monotonic() - self.store.progress_at < HUNG_SECONDS
         if self.store.is_scrubbed and self.store.longest_wait_seconds() > (BUSY_SECONDS if is_busy else HUNG_SECONDS):
             raise kind(f"the disk of {self.storage_path} has not answered for over a minute", HUNG_HINT).local()
 
@@ -239,8 +238,6 @@ class NodeService:
             async with self.limits.writing:
                 with self.store.timed():
                     found = await self.store.put_many(coming)
-                if any(one is False for one in found):
-                    self._synced_at = self.clock.monotonic()
                 if any(one is True for one in found):
                     found = await asyncio.to_thread(_without_wrong, coming, found)
             kept = [chunk for chunk, one in zip(coming, found, strict=True) if not isinstance(one, CollectiveError)]
@@ -396,7 +393,6 @@ class NodeService:
             # never back: an older head may have been overtaken on the way, or be signed over a database put back
             if (position.epoch_number, position.seq) > (kept.epoch_number, kept.seq):
                 self.store.heads.keep(request.feed_id, request.head)
-                self._synced_at = self.clock.monotonic()
 
         await asyncio.wrap_future(self._heads_thread.submit(keep))
         return lane_pb2.KeepHeadReply()
