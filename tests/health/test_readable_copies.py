@@ -14,6 +14,7 @@ from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
+from collective.chunks.backend import store_fault
 from collective.chunks.object_client import ObjectClient
 from collective.cli.status import _describe_copies
 from collective.core.address import parse_address
@@ -213,6 +214,7 @@ async def test_an_object_store_that_is_down_lowers_availability(
     watch = HealthWatch(Mock(), service.history, Mock(), AsyncMock(), alice.clock, Mock())
     for error in ("", failed.value.message):
         status = lane_pb2.NodeStatusReply(storage_path="s3://films/a", disk_errors=len(error), last_disk_error=error)
+        status.store_fault = store_fault(failed.value if error else None)
         report = service.document([replace(ANSWERS, status=status)], peers(bob=bob, carol=State.ALIVE))
         assert ("An object store reports errors" in summary(report)) == bool(error and call[0] not in ("put", "delete"))
         await watch.note(report, 30.0)

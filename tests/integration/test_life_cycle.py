@@ -239,4 +239,6 @@ def test_files_outlive_any_sequence_of_events(federation: Federation, seed: int)
         for home in away.values():
             home.start()
         life.members |= away
+        if name == life.issuer and not (life.members[name].path / "identity/root-ca.key").exists():
+            succeeds(life.members[name], "federation", "take-over")  # its backup is older than its take-over
         life.settle()
