@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from collective.core.address import FederatedAddress
@@ -27,7 +28,7 @@ from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import LOCAL_PROXY, Connector
 from collective.net.paths.hole_punching import free_port, public_place, punch_hole
 from collective.net.racing import closing_on_error, first_to_succeed
-from collective.transfer.peers.reverse_client import CALL_SECONDS, ReverseClient
+from collective.transfer.peers.reverse_client import CALL_SECONDS, NEXT_PUNCH_SECONDS, ReverseClient
 from collective.transfer.peers.reverse_server import ReverseServer
 from collective.wire import feed_pb2, lane_pb2
 
@@ -35,10 +36,12 @@ KINDS = ("waiting", "both-dial", "forwarded")
 INDIRECT_KINDS = frozenset({*KINDS, LOCAL_PROXY})
 PORTS = {"calls": lane_pb2.LINE_CALLS, "data": lane_pb2.LINE_DATA, "node": lane_pb2.LINE_NODE}
 FIRST_PAUSE_SECONDS = 2.0
-LAST_PAUSE_SECONDS = {"both-dial": 600.0, "forwarded": 8.0}  # routers that pick ports at random go on doing so
+LAST_PAUSE_SECONDS = 8.0
+LAST_SKIP_SECONDS = 600.0  # of hole punching while forwarding works: routers that pick ports at random go on doing so
 HEAD_START_SECONDS = 0.75  # a forwarded connection waits so long for hole punching
 
 Ask = Callable[[str, lane_pb2.LinePort.ValueType], Awaitable[socket.socket]]
+_Key = tuple[str, str]  # member, place
 
 
 def is_indirect(endpoint: feed_pb2.Endpoint) -> bool:
@@ -60,12 +63,14 @@ class NatTraversal:
     client: ReverseClient
     connections: Callable[[str], Sequence[DataConnection]]
     clock: Clock
-    _rests: dict[tuple[str, str], tuple[Backoff, str]] = field(default_factory=dict)  # member, place -> until when, why
-    _rests_with: int = 0  # `client.made` when they failed
 
     def __post_init__(self) -> None:
+        self._rests = defaultdict[_Key, Backoff](partial(Backoff, FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))
+        self._reasons: dict[_Key, str] = {}  # of the rests
+        self._skips = defaultdict[_Key, Backoff](partial(Backoff, FIRST_PAUSE_SECONDS, LAST_SKIP_SECONDS))
+        self._punching = Counter[_Key]()  # attempts under way
         self.connector.add("waiting", lambda peer, place: self.server.open(peer.domain, _port(place)))
-        self.connector.add("both-dial", partial(self._unless_resting, self._punch_hole))
+        self.connector.add("both-dial", self._both_dial)
         self.connector.add("forwarded", self._forwarded)
         self.connector.add(LOCAL_PROXY, self._best)
 
@@ -88,15 +93,33 @@ class NatTraversal:
         attempts = [partial(self.connector.open, peer, f"{kind}/{port}") for kind in KINDS]
         return await first_to_succeed(attempts, socket.socket.close)
 
-    async def _punch_hole(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
-        """With a third home, which sees the ports that the routers chose. While there is none, the two exchange their
-        own ports over a connection that they punched before."""
+    async def _both_dial(self, peer: FederatedAddress, place: str) -> socket.socket:
+        _port(place)  # nothing is noted of a place that is none
+        key = peer.domain, place
+        if self._is_skipped(key):
+            raise Unreachable("both homes dialled, and did not meet soon")
+        self._punching[key] += 1
         try:
-            return await self.client.punch_hole_to(member, port)
-        except Unreachable:
-            known = [one for one in self.connections(member) if one.answers(PUNCH_HOLE_ALONE.number)]
-            if not known or self.client.members or self.server.has(member):  # these may not be punched ones
-                raise
+            opened = await self._unless_resting(self._punch_hole, peer, place)
+        finally:
+            self._punching[key] -= 1
+        self._skips.pop(key, None)
+        return opened
+
+    async def _punch_hole(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        """First with a third home, which sees the ports that the routers chose."""
+        attempts = [partial(self.client.punch_hole_to, member, port), partial(self._punch_hole_alone, member, port)]
+        return await first_to_succeed(attempts, socket.socket.close, NEXT_PUNCH_SECONDS)
+
+    async def _punch_hole_alone(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        """The two exchange their own ports over a connection that they punched before."""
+        known = [
+            one
+            for one in self.connections(member)
+            if one.answers(PUNCH_HOLE_ALONE.number) and one.peer_place not in self.client.waited_at.values()
+        ]
+        if not known or self.server.has(member):
+            raise Unreachable(f"there is no punched connection to {member}")
         connection = max(known, key=lambda one: one.heard_at)
         host = parse_host_port(connection.peer_place)[0]
         request = lane_pb2.PunchRequest(port=port, source_port=free_port())
@@ -104,40 +127,40 @@ class NatTraversal:
         return await punch_hole(request.source_port, *public_place(host, reply.source_port))
 
     async def _forwarded(self, peer: FederatedAddress, place: str) -> socket.socket:
-        opened = await self._unless_resting(self.client.forward_to, peer, place)
+        punch = peer.domain, f"both-dial/{place.partition('/')[2]}"
+        try:
+            opened = await self._unless_resting(self.client.forward_to, peer, place)
+        except CollectiveError:
+            self._skips.pop(punch, None)
+            raise
         with closing_on_error(opened):
-            punching = peer.domain, f"both-dial/{place.partition('/')[2]}"
-            if self._rest(punching)[0].until <= self.clock.monotonic():
+            if not self._is_skipped(punch) and not self._is_resting(punch):
                 await asyncio.sleep(HEAD_START_SECONDS)
-                self._failed(punching, "both homes dialled, and did not meet soon")
+                if self._punching[punch] and not self._is_skipped(punch):
+                    self._skips[punch].begin(self.clock.monotonic())
         return opened
 
     async def _unless_resting(self, ask: Ask, peer: FederatedAddress, place: str) -> socket.socket:
         """Ask other homes for a connection, unless they failed to open one a moment ago."""
-        key = peer.domain, place
-        pause, reason = self._rest(key)
-        if self.clock.monotonic() < pause.until:
-            raise Unreachable(reason)
+        key, port = (peer.domain, place), _port(place)
+        if self._is_resting(key):
+            raise Unreachable(self._reasons[key])
         try:
-            opened = await ask(peer.domain, _port(place))
+            opened = await ask(peer.domain, port)
         except CollectiveError as error:
-            self._failed(key, error.message)
+            if not self._is_resting(key):  # attempts that fail together count once
+                self._rests[key].begin(self.clock.monotonic())
+                self._reasons[key] = error.message
             raise
         self._rests.pop(key, None)
         return opened
 
-    def _failed(self, key: tuple[str, str], reason: str) -> None:
-        pause, _ = self._rest(key)
-        pause.begin(self.clock.monotonic())
-        self._rests[key] = pause, reason
+    def _is_resting(self, key: _Key) -> bool:
+        """A rest ends early with a new reverse connection, and when the member is back."""
+        return not self._rests[key].is_over(self.clock.monotonic(), (self.client.made, bool(self.connections(key[0]))))
 
-    def _rest(self, key: tuple[str, str]) -> tuple[Backoff, str]:
-        """The pause in which a place is not asked for, and why."""
-        if self._rests_with != self.client.made:
-            self._rests_with = self.client.made
-            self._rests.clear()
-        last_seconds = LAST_PAUSE_SECONDS[key[1].partition("/")[0]]
-        return self._rests.get(key) or (Backoff(FIRST_PAUSE_SECONDS, last_seconds), "")
+    def _is_skipped(self, key: _Key) -> bool:
+        return not self._skips[key].is_over(self.clock.monotonic(), self.client.made)
 
 
 def punch_handlers(traversal: Callable[[], NatTraversal | None]) -> dict[int, DataHandler]:

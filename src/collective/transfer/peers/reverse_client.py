@@ -50,7 +50,8 @@ CALL_SECONDS = 5.0
 CHECK_SECONDS = 1.5  # for an answer over a connection that may be dead
 HELPER_SECONDS = 12.0  # the other home waits for a third one meanwhile
 STAY_SECONDS = 300.0  # LANE_WAIT is repeated so often: its server closes what was silent for 15 minutes
-MOST_HELPERS = 3  # asked one after the other
+MOST_HELPERS = 3  # asked for hole punching …
+NEXT_PUNCH_SECONDS = 0.5  # … so far apart: an attempt takes about five round trips
 MOST_TASKS = 512
 CONNECTIONS_PER_MEMBER = 128  # to the node, or being punched; the member may ask for all other homes
 ADOPTED = frozenset({lane_pb2.LINE_CALLS, lane_pb2.LINE_DATA})
@@ -82,6 +83,7 @@ class ReverseClient:
     _opened: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
     made: int = 0  # reverse connections opened so far; when it rises, paths that failed may work
+    waited_at: dict[str, str] = field(default_factory=dict)  # last, by member: what it forwards seems to end there
     _forwarder: str = ""  # who joined us to another home last
     _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
     _kept: asyncio.Event = field(default_factory=asyncio.Event)  # wakes those who wait at each new connection
@@ -166,16 +168,19 @@ class ReverseClient:
         """A direct connection by hole punching, with the help of a home where both wait. Raises: Unreachable."""
         request = lane_pb2.MeetRequest(member=member, port=port)
 
+        async def ask_one(helper: str) -> socket.socket:
+            reverse = self._connection_to(helper)
+            reply = await PUNCH_HOLE.ask(reverse.connection, request, HELPER_SECONDS)
+            return await _punch(await _connect(reverse.place, reply.token, to_punch=True))
+
         async def ask(helpers: Sequence[str]) -> socket.socket:
-            failure = Unreachable(f"no home that is there could introduce {member}")
-            for helper in helpers[:MOST_HELPERS]:
-                try:
-                    reverse = self._connection_to(helper)
-                    reply = await PUNCH_HOLE.ask(reverse.connection, request, HELPER_SECONDS)
-                    return await _punch(await _connect(reverse.place, reply.token, to_punch=True))
-                except CollectiveError as error:
-                    failure = Unreachable(f"{member} and this home did not meet: {error.message}")
-            raise failure
+            if not helpers:
+                raise Unreachable(f"no home that is there could introduce {member}")
+            attempts = [partial(ask_one, helper) for helper in helpers[:MOST_HELPERS]]
+            try:
+                return await first_to_succeed(attempts, socket.socket.close, NEXT_PUNCH_SECONDS)
+            except CollectiveError as error:
+                raise Unreachable(f"{member} and this home did not meet: {error.message}") from error
 
         return await self._with_help(member, ask)
 
@@ -236,6 +241,7 @@ class ReverseClient:
                     self._pauses.pop(member, None)
                     kept_at = self.clock.monotonic()
                     self.made += 1
+                    self.waited_at[member] = reverse.place
                     self._kept.set()
                     self._kept.clear()
                     self.observer.debug("line.kept", member=member, place=reverse.place)
