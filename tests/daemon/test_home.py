@@ -155,6 +155,16 @@ def test_a_new_home_is_durable_without_waiting_for_other_disks(tmp_path: Path, m
     assert {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*")) if "lock" not in path.name} <= synced
 
 
+def test_a_new_homes_files_are_synced_under_their_final_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """mergerfs does not pass on the sync of a folder."""
+    home, synced = Home(tmp_path), list[Path]()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(Path(f"/proc/self/fd/{descriptor}").readlink()))
+    with home.being_made() as made:
+        made.database.touch()
+        (made.identity / LAST_FILE).touch()
+    assert synced.index(home.database) < synced.index(home.identity / LAST_FILE)
+
+
 def test_a_users_own_folder_named_unfinished_stays(tmp_path: Path) -> None:
     home = Home(tmp_path)
     for path in (home.identity / LAST_FILE, home.unfinished / "download"):

@@ -159,12 +159,12 @@ class Home(HomeFolder):
         shutil.rmtree(self.heads, ignore_errors=True)
         for path in unfinished.path.iterdir():
             if path != unfinished.identity and path.name != ADDITIONS:
-                path.replace(self.path / path.name)
+                _sync_tree(path.replace(self.path / path.name))  # mergerfs does not pass on the sync of a folder
         for path in sorted(unfinished.identity.iterdir(), key=lambda path: path.name == LAST_FILE):
             if path.name == LAST_FILE:
                 sync_folder(self.identity)
                 sync_folder(self.path)
-            path.replace(self.identity / path.name)
+            _sync_tree(path.replace(self.identity / path.name))
         sync_folder(self.identity)
         shutil.rmtree(unfinished.path)
         for folder in (self.path, *self.path.resolve().parents):  # they may be new too
