@@ -8,11 +8,12 @@ import select
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, chunks_of, wait_for
+from support.homes import Federation, Home, chunks_of, is_shown, wait_for
 from support.networks import LAN_ADDRESS, Line, Network, require_namespaces
 from support.routers import forget_connections, port_opener, renumber, set_nat
 
@@ -233,3 +234,28 @@ def test_a_film_goes_on_when_both_routers_lose_all_connections(
             assert part == content[number * part_bytes : (number + 1) * part_bytes]
             select.select([], [], [], max(0.0, part_bytes * 8 / 25e6 - took))
     assert longest < LONGEST_PAUSE_SECONDS
+
+
+@pytest.mark.byhand
+@pytest.mark.timeout(900)
+def test_one_home_forwards_for_nine(federation: Federation, network: Network, tmp_path: Path) -> None:
+    """Each of the nine reads a file of every one through its mount, 18 at a time."""
+    relay = reachable(federation, network, "relay")
+    homes = [behind_router(federation, network, f"home-{number}") for number in range(9)]
+    (tmp_path / "film").write_bytes(content := os.urandom(1 << 20))
+    for home in homes:
+        set_nat(network.router(home.name), "random")
+        code = relay.ok("federation", "invite", "create", "--json").json["code"]
+        home.ok("federation", "join", "--invite", code, "--via", relay.address, "--member", home.name, "--yes")
+        home.start()
+    federation.connected(120)
+    for home in homes:
+        home.ok("datastore", "create", f"/{home.name}", "--replicas", "1")
+        home.ok("datastore", "grant", f"/{home.name}", "read", "*@media.collective")
+        home.ok("put", tmp_path / "film", f"/{home.name}/film")
+        (tmp_path / f"mount-{home.name}").mkdir()
+        home.ok("mount", tmp_path / f"mount-{home.name}")
+    films = [tmp_path / f"mount-{reader.name}" / owner.name / "film" for owner in homes for reader in homes]
+    wait_for(lambda: all(map(is_shown, films)), "all to see all films", 120)
+    with ThreadPoolExecutor(18) as readers:
+        assert set(readers.map(Path.read_bytes, films)) == {content}
