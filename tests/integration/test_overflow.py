@@ -39,7 +39,7 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
     alice.ok("put", tmp_path / "old", "/media/old", "--level", "two")
     wait_for(lambda: alice.status()["nodes"][0]["used_bytes"] >= SIZE, "the node to report what is used")
     refused = alice.run("put", tmp_path / "new", "/media/new")
-    assert "--overflow" in refused.err
+    assert "overflow is on" in refused.err
     wait_for(lambda: alice.run("put", tmp_path / "new", "/media/new").code == 0, "room for the second film", 60)
     there = holders(alice, "/media/old")
     assert len(there) == 2
