@@ -85,12 +85,12 @@ async def test_a_disk_that_finishes_writes_is_not_hung(world: World, written: st
             )
         return isinstance(answer, Misconfigured)
 
-    with patch("collective.chunks.store.BUSY_SECONDS", 0.0):
+    with patch("collective.chunks.store.SLOW_CALL_SECONDS", 0.0):
         await write()
     assert not await is_hung(200)
     assert await is_hung(601), "one disk of a pool"
     service.store.progress_at -= 61
-    with patch("collective.chunks.store.BUSY_SECONDS", 60.0):
+    with patch("collective.chunks.store.SLOW_CALL_SECONDS", 60.0):
         await write()  # a quick call shows nothing about the disk
     assert await is_hung(61)
 
@@ -142,7 +142,7 @@ async def test_a_busy_disk_is_not_read_on_the_event_loop(world: World) -> None:
     store, encrypted = (await world.node("alice")).store, memoryview(os.urandom(5000))
     await store.put(id_ := chunk_id(hash_segments(encrypted)), encrypted)
     hashes = store.read_hashes(id_)
-    with store.timed(), patch("collective.chunks.store.BUSY_SECONDS", 0.0):
+    with store.timed(), patch("collective.chunks.store.SLOW_CALL_SECONDS", 0.0):
         assert store.read_cached_hashes(id_) is None
     assert store.read_cached_hashes(id_) == hashes
 

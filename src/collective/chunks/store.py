@@ -43,7 +43,7 @@ from collective.core.tasks import finish
 from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
-BUSY_SECONDS = 0.25  # a call that takes longer shows a busy disk
+SLOW_CALL_SECONDS = 0.25  # a call that takes longer shows a busy disk
 CHECKS_AT_ONCE = 8  # of small chunks in a bucket, where each waits for a round trip
 SMALL_CHUNK_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // CHECKS_AT_ONCE  # together they take the memory of one large chunk
 LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
@@ -117,7 +117,7 @@ class ChunkStore:
         self._waiting_since.append(since := time.monotonic())
         try:
             yield
-            if (now := time.monotonic()) - since > BUSY_SECONDS:
+            if (now := time.monotonic()) - since > SLOW_CALL_SECONDS:
                 self.progress_at = now
         finally:
             self._waiting_since.remove(since)
@@ -329,7 +329,7 @@ class ChunkStore:
 
     def _open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """None on a busy disk: a cache miss starts a read, which blocks while the disk's queue is full."""
-        is_busy = self.is_scrubbed and self.longest_wait_seconds() > BUSY_SECONDS
+        is_busy = self.is_scrubbed and self.longest_wait_seconds() > SLOW_CALL_SECONDS
         return None if is_busy else self._backend.open_at_once(id_, size_bytes)
 
     def check(self, id_: bytes) -> None:

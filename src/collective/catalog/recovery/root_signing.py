@@ -75,8 +75,8 @@ def depose_removed_signer(writer: FeedWriter) -> bool:
         return False
     if writer.own_domain not in writer.reader.active_members() or writer.unverified_feeds() or writer.is_forked(root):
         return False
-    roster = [member.domain for member in writer.reader.members()]
-    if rollbacks > 1 and signer in roster[: roster.index(writer.own_domain)]:
+    members = [member.domain for member in writer.reader.members()]
+    if rollbacks > 1 and signer in members[: members.index(writer.own_domain)]:
         return False  # two homes that removed each other would take turns without end: the later member yields
     take_over(writer, writer.own.root_key)
     writer.observer.warning("root.taken_over", before=signer)

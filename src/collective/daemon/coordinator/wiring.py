@@ -106,7 +106,7 @@ class CoordinatorServices:
     def handlers(self) -> Mapping[str, Handler]:
         """What answers other members, own components and the owner's commands, by method; `net/methods` says who may
         call it."""
-        context, writing, inbound, commands = self.context, self.writing, self.inbound, self.commands
+        context, writing, commands = self.context, self.writing, self.commands
         catalog, address, own = context.catalog, context.own.address, context.own.member_domain
         federation = self._federation_service()
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
@@ -114,15 +114,7 @@ class CoordinatorServices:
             catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
         )
         grants = GrantService(catalog, context.coordinators, address)
-        reach = ReachService(
-            context.dial,
-            context.peer_directory,
-            context.coordinators,
-            inbound.places,
-            context.clock,
-            router_problem=lambda: inbound.router.problem if inbound.router.ports else None,
-            own=lambda: context.endpoints,
-        )
+        reach = self._reach_service()
         path_report = PathReportService(context.coordinators, context.dial)
         handlers: dict[str, Handler] = {
             "PeerConnect": self.handshakes.answer,
@@ -174,6 +166,18 @@ class CoordinatorServices:
                 return ""
 
         return audited(handlers, self.audit, own, path_of)
+
+    def _reach_service(self) -> ReachService:
+        context, inbound = self.context, self.inbound
+        return ReachService(
+            context.dial,
+            context.peer_directory,
+            context.coordinators,
+            inbound.places,
+            context.clock,
+            router_problem=lambda: inbound.router.problem if inbound.router.ports else None,
+            own=lambda: context.endpoints,
+        )
 
     def _federation_service(self) -> FederationService:
         context = self.context

@@ -69,7 +69,7 @@ SMALL_PUSHES_AT_ONCE = 48  # … and beside them small ones, which wait for sync
 SMALL_PUSH_BYTES = 512 * KIB
 PUSH_CHUNK_TIMEOUT_SECONDS = 900.0  # 8 MiB at a tenth of the least --bwlimit; a dead line is noticed within seconds
 HUNG_SECONDS = 60.0  # for one read or write; a busy USB disk may take half of it for a sync
-BUSY_SECONDS = 600.0  # the same while other slow calls finish: 256 MiB that are queued at 0.5 MB/s
+HUNG_WHILE_BUSY_SECONDS = 600.0  # the same while other slow calls finish: 256 MiB that are queued at 0.5 MB/s
 SHORT_SEGMENTS = 2  # so many are answered in the step in which they are asked for
 
 
@@ -102,7 +102,8 @@ class NodeService:
     def _refuse_if_hung(self, kind: type[CollectiveError] = Unreachable) -> None:
         """Raises: `kind` while a call to the disk is overdue. An object store has timeouts of its own."""
         is_busy = time.monotonic() - self.store.progress_at < HUNG_SECONDS
-        if self.store.is_scrubbed and self.store.longest_wait_seconds() > (BUSY_SECONDS if is_busy else HUNG_SECONDS):
+        limit_seconds = HUNG_WHILE_BUSY_SECONDS if is_busy else HUNG_SECONDS
+        if self.store.is_scrubbed and self.store.longest_wait_seconds() > limit_seconds:
             raise kind(f"the disk of {self.storage_path} has not answered for over a minute", HUNG_HINT).local()
 
     # ------------------------------------------------------------ bytes
