@@ -27,6 +27,7 @@ from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.orphaned_copies import OrphanedCopies
+from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
@@ -98,7 +99,7 @@ class Home:
         calls: Any = self
         remote = RemoteCopies(catalog, calls, calls, calls, present, away)
         self.repair = ChunkRepair(catalog, disk, calls, remote, guard, present, away)
-        self.sender = sender.ReplicaSender(catalog, disk, calls, remote, present=present)
+        self.sender = sender.ReplicaSender(catalog, disk, calls, remote, CopyPacer(disk, homes.clock), present=present)
         self.repair._pull, self.sender._transfer = self._pull, self._push
         self.receiver = ReplicaReceiver(catalog, disk, calls, lambda: self.pledge_bytes, guard)
         self.pages = PageRecovery(catalog, calls)

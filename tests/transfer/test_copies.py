@@ -51,6 +51,7 @@ from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
@@ -140,7 +141,9 @@ class World:
         nodes: Any = self.nodes[ALICE]
         here: Any = self
         calls = calls_by_grpc(here, here, PathTable(self.federation.clock))
-        return ReplicaSender(catalog, nodes, calls, RemoteCopies(catalog, here, here, here))
+        return ReplicaSender(
+            catalog, nodes, calls, RemoteCopies(catalog, here, here, here), CopyPacer(Mock(), catalog.clock)
+        )
 
     def endpoints(self, domain: str) -> list[feed_pb2.Endpoint]:
         return [feed_pb2.Endpoint(grpc=f"{domain}:8001")]
@@ -818,7 +821,7 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
         await anext(world.maker().remote.bring(film, pages, chunks_of_pages(pages), store))
     recipient = AsyncMock(send=store, present=AsyncMock(return_value=set()))
     monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", Mock(return_value=recipient))
-    forwarded = film, pages, chunks_of_pages(pages), control_pb2.OfferCopyReply(), 0
+    forwarded = film, pages, chunks_of_pages(pages), control_pb2.OfferCopyReply()
     with pytest.raises(Unreachable, match=r"^node-01"):
         await anext(world.maker().remote.send(*forwarded))
     monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("bob is away")))

@@ -27,13 +27,13 @@ class TokenBucket:
 class Waiters(asyncio.Event):
     """Set for as long as any caller is inside its `with` block."""
 
-    _count = 0
+    count = 0
 
     def __enter__(self) -> None:
-        self._count += 1
+        self.count += 1
         self.set()
 
     def __exit__(self, *_: object) -> None:
-        self._count -= 1
-        if not self._count:
+        self.count -= 1
+        if not self.count:
             self.clear()

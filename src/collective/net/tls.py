@@ -141,8 +141,8 @@ class TrustWatch:
 
 
 def limit_rate(connection: socket.socket, bytes_per_second: int) -> None:
-    """Have the kernel send no faster than this."""
-    connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, min(bytes_per_second, MOST_RATE))
+    """Have the kernel send no faster than this; 0: no limit."""
+    connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, min(bytes_per_second, MOST_RATE) or -1)
 
 
 def keep_socket_alive(connection: socket.socket) -> None:

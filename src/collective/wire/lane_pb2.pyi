@@ -1013,7 +1013,7 @@ class PushRequest(_message.Message):
     """its federated address"""
     signed_ticket: _builtins.bytes
     bytes_per_second: _builtins.int
-    """at most; 0: no limit"""
+    """from now on, for each push to another member; 0: no limit"""
     @_builtins.property
     def lane_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the receiving node, tried in order"""
@@ -1069,12 +1069,15 @@ class NodeStatusRequest(_message.Message):
     POLICY_EPOCH_FIELD_NUMBER: _builtins.int
     UNTRUSTED_FIELD_NUMBER: _builtins.int
     SERVED_BYTES_FIELD_NUMBER: _builtins.int
+    COPY_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     missing_after: _builtins.bytes
     """`missing_chunks` past this id"""
     policy_epoch: _builtins.int
     """tickets of earlier ones are void"""
     served_bytes: _builtins.int
     """what the coordinator sent from the node's disk since its last request"""
+    copy_bytes_per_second: _builtins.int
+    """as in PushRequest"""
     @_builtins.property
     def untrusted(self) -> Global___Untrusted:
         """whose connections the node is to close, and refuse from now on"""
@@ -1086,12 +1089,15 @@ class NodeStatusRequest(_message.Message):
         policy_epoch: _builtins.int = ...,
         untrusted: Global___Untrusted | None = ...,
         served_bytes: _builtins.int = ...,
+        copy_bytes_per_second: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["untrusted", b"untrusted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "untrusted", b"untrusted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__copy_bytes_per_second: _TypeAlias = _typing.Literal["copy_bytes_per_second"]  # noqa: Y015
+    _WhichOneofArgType__copy_bytes_per_second: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__copy_bytes_per_second) -> _WhichOneofReturnType__copy_bytes_per_second | None: ...
 
 Global___NodeStatusRequest: _TypeAlias = NodeStatusRequest  # noqa: Y015
 
@@ -1167,6 +1173,8 @@ class NodeStatusReply(_message.Message):
     DISK_ROOM_BYTES_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     STORE_FAULT_FIELD_NUMBER: _builtins.int
+    COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    READ_BYTES_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1193,6 +1201,10 @@ class NodeStatusReply(_message.Message):
     instance_id: _builtins.bytes
     """random, and new at each start of the node"""
     store_fault: Global___StoreFault.ValueType
+    copied_bytes: _builtins.int
+    """pushed to other members since the last reply"""
+    read_bytes: _builtins.int
+    """by other members' mounts and commands since the last reply"""
     @_builtins.property
     def missing_chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """set aside as broken and not here again; up to 1,024 of them"""
@@ -1222,10 +1234,12 @@ class NodeStatusReply(_message.Message):
         disk_room_bytes: _builtins.int = ...,
         instance_id: _builtins.bytes = ...,
         store_fault: Global___StoreFault.ValueType = ...,
+        copied_bytes: _builtins.int = ...,
+        read_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -198,6 +198,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     yield parts.writing.run()
     yield storage.deletion.run()
     yield at_changes(catalog, "copies", storage.copies.tick)
+    yield storage.copies.pacer.run()
     yield at_changes(catalog, "loss detection", storage.chunk_repair.losses.tick)
     yield at_changes(catalog, "chunk repair", storage.chunk_repair.tick)
     # `put --level two` waits for the answers

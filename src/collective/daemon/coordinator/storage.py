@@ -33,6 +33,7 @@ from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.transfer.replicas.orphaned_copies import OrphanedCopies
 from collective.transfer.replicas.overflow import Overflow
+from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.transfer.replicas.unconfirmed import unconfirmed_members
@@ -58,7 +59,7 @@ class Storage:
         provider = RpcTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present, away = context.peer_directory.present, context.peer_directory.away
-        remote = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away)
+        remote = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away, nodes.uplink)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, remote, context.guard, present, away)
         nodes.on_restart = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(
@@ -66,7 +67,7 @@ class Storage:
             nodes,
             coordinators,
             remote,
-            lambda: context.copy_rate.now(clock.wall()),
+            CopyPacer(nodes, clock, lambda: context.copy_rate.now(clock.wall()), context.copy_waiters.is_set),
             self.chunk_repair.losses.check_soon,
             present,
             context.copy_waiters,

@@ -95,6 +95,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
         self._reader = FrameReader(self)
         self._queue = SendQueue()
+        self._sent_bytes = 0
         self._outgoing = OutgoingCalls(self._queue, self._who)
         self._incoming = IncomingCalls(side.handlers, self._queue, side.memory, side.observer)
         self._silence = SilenceWatch(
@@ -139,6 +140,12 @@ class DataConnection(asyncio.BufferedProtocol):
     def received_bytes(self) -> int:
         """So far, also those that TCP and TLS have not passed on yet."""
         return self._silence.current(self._reader.body_bytes).arrived_bytes
+
+    @property
+    def sent_bytes(self) -> int:
+        """That the other end of TCP has acknowledged; after a failure, as many as when last asked."""
+        self._sent_bytes = max(self._sent_bytes, report_of(self._silence.socket).taken_bytes)
+        return self._sent_bytes
 
     @property
     def quiet_seconds(self) -> float:
@@ -195,6 +202,7 @@ class DataConnection(asyncio.BufferedProtocol):
     async def close(self) -> None:
         """Close the connection and wait until its handlers have ended. Pending calls fail with Unreachable at once."""
         reason = Unreachable(f"the connection to {self._who()} was closed")
+        self._sent_bytes = self.sent_bytes  # while there is a socket to ask
         self._fail(reason)
         if self._transport is not None and not self.closed.is_set():
             self._transport.close()
@@ -244,8 +252,8 @@ class DataConnection(asyncio.BufferedProtocol):
         return method in self._methods
 
     def limit_rate(self, bytes_per_second: int) -> None:
-        """Send no faster than this from now on."""
-        if self._silence.socket is not None:
+        """Send no faster than this from now on; 0: no limit."""
+        if self._transport is not None and not self._transport.is_closing():
             limit_rate(self._silence.socket, bytes_per_second)
 
     # ------------------------------------------------------------ the transport's side

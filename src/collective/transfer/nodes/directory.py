@@ -22,6 +22,7 @@ from collective.net.calls import HAS, NODE_STATUS
 from collective.net.endpoints import EVERYWHERE, parse_host_port
 from collective.transfer.nodes.client import HAS_PER_CALL, NodeCalls
 from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
+from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.peers.dialing import Dial
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -67,6 +68,7 @@ class NodeDirectory:
 
     def __init__(self, dial: Dial, observer: Observer) -> None:
         self.client = NodeCalls(dial)
+        self.uplink = Uplink()
         self._observer = observer
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
@@ -430,9 +432,12 @@ class NodeDirectory:
                 policy_epoch=self.policy_epoch,
                 untrusted=self.untrusted,
                 served_bytes=node.directly_served_bytes,
+                copy_bytes_per_second=self.uplink.bytes_per_second,
             )
             node.directly_served_bytes = 0
             reply = await self.client.call(node, NODE_STATUS, request)
+            self.uplink.copies.counted_bytes += reply.copied_bytes
+            self.uplink.reads.counted_bytes += reply.read_bytes
             if not reply.missing_chunks:
                 return reply, frozenset(missing)
             missing.extend(reply.missing_chunks)

@@ -94,6 +94,7 @@ class RelayService:
             node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
             if node is None or not (found := await self._from_disk(node, request, size, buffer)):
                 node_of[handle], found = await self._from_nodes(request, size, buffer, node)
+        self.nodes.uplink.note_reader(caller, self.policy.member_domain)
         return lane_pb2.ReadReply(hash_bytes=len(found[0]), sealed_size_bytes=size).SerializeToString(), found
 
     async def _from_disk(

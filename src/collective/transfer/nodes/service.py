@@ -55,6 +55,7 @@ from collective.transfer.content.shared_memory import SharedReceiver
 from collective.transfer.content.small_chunks import ask_present, bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk
+from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import feed_pb2, lane_pb2
 
@@ -92,6 +93,7 @@ class NodeService:
     def __post_init__(self) -> None:
         self._instance_id = os.urandom(8)
         self._shared = SharedReceiver()
+        self._uplink = Uplink()
         self.shown = TicketSessions(self.policy, self.clock)
         self._status_thread = started_pool(1, "status")  # reads may occupy all others
         self._heads_thread = started_pool(1, "heads")  # one, so that comparing and replacing a head is atomic
@@ -143,6 +145,7 @@ class NodeService:
 
         found = self.store.read_short(*run, hashes=request.with_hashes)  # NotFound at once: this disk may hang
         self.served_bytes += run_bytes(size, request.first_segment, request.segment_count)
+        self._uplink.note_reader(caller, self.policy.member_domain)
         if found is not None:
             return reply(*found)
         return lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes))
@@ -165,6 +168,7 @@ class NodeService:
         if hashes is None:
             hashes = await asyncio.to_thread(self.store.read_hashes, request.chunk_id)
         self.served_bytes += length
+        self._uplink.note_reader(caller, self.policy.member_domain)
         reply = lane_pb2.ReadReply(hash_bytes=len(hashes), sealed_size_bytes=size)
         return reply.SerializeToString(), (hashes, out)
 
@@ -290,12 +294,14 @@ class NodeService:
 
     async def push(self, caller: DataCaller, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         """Send chunks from this disk to another member's node; what is there already is left out."""
-        tries = 0
+        tries, recipient = 0, parse_address(request.node_address)
+        if leaves_home := recipient.domain != self.policy.member_domain:
+            self._uplink.limit(request.bytes_per_second)
         while True:
-            connection = await dial_first(self.dial, parse_address(request.node_address), request.lane_addresses)
+            connection = await dial_first(self.dial, recipient, request.lane_addresses)
             try:
-                if request.bytes_per_second:
-                    connection.limit_rate(request.bytes_per_second)
+                if leaves_home:
+                    self._uplink.pace(connection)
                 shown = await PRESENT.ask(connection, lane_pb2.PresentRequest(signed_ticket=request.signed_ticket), 10)
                 at_once = 1 if request.bytes_per_second else PUSHES_AT_ONCE
                 return await self._push_all(connection, shown.handle, list(request.chunk_ids), at_once)
@@ -355,11 +361,14 @@ class NodeService:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
+        if request.HasField("copy_bytes_per_second"):
+            self._uplink.limit(request.copy_bytes_per_second)
         self.served_bytes += request.served_bytes
         self._refuse_if_hung(Misconfigured)
         status = await asyncio.wrap_future(self._status_thread.submit(self.store.watch.timed()(self.store.status)))
         status.instance_id = self._instance_id
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
+        status.copied_bytes, status.read_bytes = self._uplink.copies.take(), self._uplink.reads.take()
         status.storage_path = self.storage_path
         status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_PER_REPLY))
         status.loop.CopyFrom(self.loop())

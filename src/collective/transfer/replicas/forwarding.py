@@ -31,6 +31,7 @@ from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import bundles
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2, lane_pb2
@@ -81,6 +82,7 @@ class RemoteCopies:
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
+    uplink: Uplink = field(default_factory=Uplink)
     _lines: dict[tuple[str, int], _Line] = field(default_factory=dict)  # by member and size class
     _reading: Counter[str] = field(default_factory=Counter)  # by member: reads under way
 
@@ -195,20 +197,19 @@ class RemoteCopies:
         pages: Sequence[bytes],
         chunks: Sequence[tuple[bytes, int]],
         offer: control_pb2.OfferCopyReply,
-        bytes_per_second: int,
     ) -> AsyncIterator[int]:
         """Bring chunks to the node that a member named for them; yields the size of each that is there.
 
-        The caller may renew the ticket in `offer` between two chunks. `bytes_per_second`: 0 for no limit. Raises:
-        Unreachable (that node), NotFound (no holder gives a chunk), Full and others.
+        The caller may renew the ticket in `offer` between two chunks. Raises: Unreachable (that node), NotFound
+        (no holder gives a chunk), Full and others.
         """
-        client, ticket = self._client(offer, bytes_per_second), offer.signed_ticket
+        client, ticket = self._client(offer), offer.signed_ticket
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
             nonlocal client, ticket
             if ticket != offer.signed_ticket:
                 await client.aclose()
-                client, ticket = self._client(offer, bytes_per_second), offer.signed_ticket
+                client, ticket = self._client(offer), offer.signed_ticket
             await client.send(id_, encrypted)
 
         try:
@@ -226,10 +227,9 @@ class RemoteCopies:
         read: Callable[[bytes, int], Awaitable[memoryview]],
         chunks: Sequence[tuple[bytes, int]],
         offer: control_pb2.OfferCopyReply,
-        bytes_per_second: int,
     ) -> lane_pb2.PushReply:
         """Do an own node's push for it, with the chunks that `read` gives. Raises: Unreachable, Full and others."""
-        async with aclosing(self._client(offer, bytes_per_second)) as client:
+        async with aclosing(self._client(offer)) as client:
             there = await client.present(chunks)
             missing = [chunk for chunk in chunks if chunk[0] not in there]
             for bundle in bundles(missing):
@@ -243,9 +243,7 @@ class RemoteCopies:
                 return await client.present(chunks)
         return set()
 
-    def _client(
-        self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0, *, redials: bool = True
-    ) -> NodeClient:
+    def _client(self, offer: control_pb2.OfferCopyReply, *, redials: bool = True) -> NodeClient:
         async def dial(
             address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
         ) -> DataConnection:
@@ -255,8 +253,7 @@ class RemoteCopies:
                 if redials:
                     raise
                 raise NotFound(error.message) from error  # which the client does not retry
-            if bytes_per_second:
-                connection.limit_rate(bytes_per_second)
+            self.uplink.pace(connection)
             return connection
 
         return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)

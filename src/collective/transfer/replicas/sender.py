@@ -41,6 +41,7 @@ from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -150,7 +151,7 @@ class ReplicaSender:
     nodes: NodeDirectory
     coordinators: PeerCalls
     remote: RemoteCopies  # sends on what is not here any more
-    rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
+    pacer: CopyPacer
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now
     awaited: asyncio.Event = field(default_factory=asyncio.Event)  # set while a program waits for a second copy
@@ -167,7 +168,6 @@ class ReplicaSender:
     _first_hosts: dict[bytes, str] = field(default_factory=lambda: BoundedMap(4 * INTERRUPTED_COPIES))
     """By version: the member that it was sent to first. The catalogue shows that only when the copy counts."""
     _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
-    pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
         """Start the idle workers, `now` in monotonic seconds. Returns before they are done."""
@@ -572,25 +572,23 @@ class _Push:
                     yield sum(map(left.pop, await self.sender.remote.arrived(self.offer, [*left.items()])))
         for copy in self.copies:
             if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in self.holding]:
-                version, rate = (copy.missing.store_id, copy.missing.version_id), self.sender.rate()
-                async for size_bytes in self.sender.remote.send(version, copy.pages, others, self.offer, rate):
-                    yield size_bytes
+                version = copy.missing.store_id, copy.missing.version_id
+                with self.sender.pacer.share():
+                    async for size_bytes in self.sender.remote.send(version, copy.pages, others, self.offer):
+                        yield size_bytes
 
     async def _push_some(self, node: NodeRecord, sizes: dict[bytes, int]) -> tuple[list[bytes], bool]:
         """Have a node send as many of the first chunks as the line carries in one call; their ids, and whether the
         member had some of them."""
-        rate = self.sender.rate() // (self.sender.pushing + 1)
-        speed = min(self.worker.bytes_per_second, rate or math.inf)
-        ids = next(by_size(sizes, sizes.__getitem__, int(speed * PUSH_SECONDS), MOST_CHUNKS))
         began = self.sender.catalog.clock.monotonic()
-        self.sender.pushing += 1
         try:
-            reply = await self._push_or_relay(node, [(id_, sizes[id_]) for id_ in ids], rate)
+            with self.sender.pacer.share() as rate:
+                speed = min(self.worker.bytes_per_second, rate or math.inf)
+                ids = next(by_size(sizes, sizes.__getitem__, int(speed * PUSH_SECONDS), MOST_CHUNKS))
+                reply = await self._push_or_relay(node, [(id_, sizes[id_]) for id_ in ids], rate)
         except CollectiveError:
             self.worker.bytes_per_second = FIRST_BYTES_PER_SECOND
             raise
-        finally:
-            self.sender.pushing -= 1
         measured = reply.pushed_bytes / max(self.sender.catalog.clock.monotonic() - began, 0.01)
         if reply.pushed_bytes >= TIMED_BYTES or self.worker.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
             self.worker.bytes_per_second = measured
@@ -615,7 +613,7 @@ class _Push:
             self.worker.relays_until[address] = now() + RELAY_SECONDS
         try:
             return await self.sender.remote.relay(
-                partial(self.sender.nodes.client.read_chunk, node), chunks, self.offer, rate
+                partial(self.sender.nodes.client.read_chunk, node), chunks, self.offer
             )
         except CollectiveError:  # the node was not the cause
             self.worker.relays_until.pop(address, None)

@@ -1,0 +1,102 @@
+"""How fast copies leave this home: within `--bwlimit`, and behind what other members read.
+
+TCP shares an uplink by connections, so copies to three homes would leave a film a quarter of it. Copies therefore get
+the uplink's capacity less twice the rate of reads: a reader that needs more doubles its share with each adjustment.
+The capacity is the most that both carried together lately. Under a limit that estimate cannot grow, so the limit is
+lifted for a tenth of the time, which a player's read-ahead covers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from collective.core.clock import Clock
+from collective.core.pacing import Waiters
+from collective.transfer.nodes.directory import NodeDirectory
+
+ADJUST_SECONDS = 1.0
+WINDOW_SAMPLES = 4  # over which a rate is taken: reads come in bursts
+CAPACITY_WINDOWS = 120
+STALE_SECONDS = 10.0  # without a sample; then measuring begins anew
+PROBE_SAMPLES, CYCLE_SAMPLES = 4, 40
+LEAST_SHARE, AWAITED_SHARE = 0.1, 0.5  # of the capacity, for copies; the second while a program waits for one
+NOTICED_SHARE = 0.05  # a reader gets so much without help
+LEAST_BYTES_PER_SECOND = 20_000  # of a connection: a chunk arrives within the ten spare minutes of its ticket
+
+
+class SpareCapacity:
+    """What readers leave of the uplink. Pure; times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._sampled_at = -math.inf
+        self._window: deque[tuple[float, int, int]] = deque(maxlen=WINDOW_SAMPLES)  # seconds, copied, read
+        self._carried: deque[float] = deque(maxlen=CAPACITY_WINDOWS)  # bytes per second
+        self._limited_samples = 0  # in a row
+        self._reading = 0.0  # bytes per second
+
+    def bytes_per_second(self, now: float, least_share: float = LEAST_SHARE) -> float:
+        """For all copies together; infinity: no limit."""
+        is_probing = self._limited_samples % CYCLE_SAMPLES >= CYCLE_SAMPLES - PROBE_SAMPLES
+        if is_probing or not self._limited_samples or now - self._sampled_at > STALE_SECONDS:
+            return math.inf
+        capacity = max(self._carried)
+        return max(capacity - 2 * self._reading, least_share * capacity)
+
+    def sample(self, now: float, copied_bytes: int, read_bytes: int) -> None:
+        """Take in what left the home since the last sample."""
+        last_seconds, self._sampled_at = now - self._sampled_at, now
+        self._window.append((last_seconds, copied_bytes, read_bytes))
+        if not 0 < last_seconds <= STALE_SECONDS:
+            self._window.clear()
+            self._carried.clear()
+        is_limited = False
+        if len(self._window) == WINDOW_SAMPLES:
+            seconds, copied, read = map(sum, zip(*self._window, strict=True))
+            self._carried.append((copied + read) / seconds)
+            self._reading = max(read / seconds, read_bytes / last_seconds)
+            # nodes of earlier releases count no copies
+            is_limited = copied > 0 and self._reading > NOTICED_SHARE * max(self._carried)
+        self._limited_samples = self._limited_samples + 1 if is_limited else 0
+
+
+@dataclass
+class CopyPacer:
+    """Divides the rate evenly among the connections that carry copies, in this process and in the nodes."""
+
+    nodes: NodeDirectory
+    clock: Clock
+    bwlimit: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
+    is_awaited: Callable[[], bool] = lambda: False  # a program waits for a second copy
+    _spare: SpareCapacity = field(default_factory=SpareCapacity)
+    _connections: Waiters = field(default_factory=Waiters)
+
+    @contextmanager
+    def share(self) -> Iterator[int]:
+        """Inside, one more connection carries copies. Gives the bytes per second that it begins with; 0: no limit."""
+        with self._connections:
+            yield self._apply()
+
+    async def run(self) -> None:
+        """Adjust the rate while copies are under way. Rate and counts travel with the nodes' status."""
+        uplink = self.nodes.uplink
+        while await self._connections.wait():
+            await asyncio.sleep(ADJUST_SECONDS)
+            if self._connections.count:
+                await asyncio.wait([self.nodes.refresh_soon()])
+                self._spare.sample(self.clock.monotonic(), uplink.copies.take(), uplink.reads.take())
+                if uplink.bytes_per_second != self._apply():
+                    self.nodes.refresh_soon()
+
+    def _apply(self) -> int:
+        connections = max(1, self._connections.count)
+        spare = self._spare.bytes_per_second(
+            self.clock.monotonic(), AWAITED_SHARE if self.is_awaited() else LEAST_SHARE
+        )
+        rate = min(max(spare / connections, LEAST_BYTES_PER_SECOND), self.bwlimit() / connections or math.inf)
+        self.nodes.uplink.limit(each := int(rate) if rate < math.inf else 0)
+        return each

@@ -1,0 +1,97 @@
+"""How copies share a home's uplink with each other and with readers."""
+
+import math
+from statistics import mean
+from unittest.mock import Mock
+
+import pytest
+
+from collective.identity import ComponentKind
+from collective.transfer.nodes.uplink import Uplink
+from collective.transfer.replicas.pacing import AWAITED_SHARE, LEAST_SHARE, CopyPacer, SpareCapacity
+
+MB = 1_000_000
+
+
+class SharedLine:
+    """Divided as by TCP, between one reader and so many connections with copies."""
+
+    def __init__(self, connections=3):
+        self.connections, self.spare, self.now = connections, SpareCapacity(), 0
+
+    def run(self, seconds, capacity, wanted, least_share=LEAST_SHARE):
+        """The mean rates of the copies and of the reader."""
+        rates = []
+        for _ in range(seconds):
+            limit = self.spare.bytes_per_second(self.now, least_share)
+            read = min(wanted, max(capacity / (self.connections + 1), capacity - limit))
+            rates.append((min(limit, capacity - read), read))
+            self.now += 1
+            self.spare.sample(self.now, *rates[-1])
+        return tuple(map(mean, zip(*rates, strict=True)))
+
+
+@pytest.mark.parametrize("connections", [1, 3, 9, 18])
+def test_a_reader_gets_its_rate_within_seconds_and_gives_it_back(connections):
+    line = SharedLine(connections)
+    assert line.run(20, MB, 0) == (MB, 0)
+    line.run(5, MB, 0.8 * MB)
+    assert line.run(20, MB, 0.8 * MB) == (0.1 * MB, 0.8 * MB)
+    line.run(4, MB, 0)
+    assert line.spare.bytes_per_second(line.now) == math.inf
+
+
+@pytest.mark.parametrize("least_share", [LEAST_SHARE, AWAITED_SHARE])
+def test_copies_keep_their_share_beside_an_endless_download(least_share):
+    copied, read = SharedLine().run(3600, MB, math.inf, least_share)
+    assert copied >= least_share * MB
+    assert read >= 0.85 * (1 - least_share) * MB
+
+
+@pytest.mark.parametrize("capacity", [5 * MB, 100 * MB])
+def test_a_low_estimate_is_corrected_and_does_not_shrink_during_a_film(capacity):
+    line = SharedLine()
+    line.run(20, 1.1 * MB, MB)
+    line.run(40, capacity, MB)
+    assert line.run(3600, capacity, MB)[0] >= capacity - 2 * MB
+
+
+def test_a_line_that_slows_down_is_noticed():
+    line = SharedLine()
+    line.run(20, 100 * MB, 0)
+    line.run(130, MB, 0.8 * MB)
+    assert line.run(80, MB, 0.8 * MB)[1] > 0.7 * MB
+
+
+def test_what_was_read_while_no_copy_was_sent_limits_nothing():
+    line = SharedLine()
+    line.run(20, MB, MB)
+    line.now += 60
+    assert line.spare.bytes_per_second(line.now) == math.inf
+    line.spare.sample(line.now, 1, 60 * MB)
+    assert line.run(20, MB, 0) == (MB, 0)
+
+
+def test_another_copy_slows_those_under_way():
+    uplink, first = Uplink(), Mock(sent_bytes=0, is_closed=False)
+    pacer = CopyPacer(Mock(uplink=uplink), Mock(monotonic=lambda: 0.0), lambda: MB)
+    with pacer.share():
+        uplink.pace(first)
+        first.limit_rate.assert_called_with(MB)
+        with pacer.share() as rate:
+            assert rate == MB // 2
+            first.limit_rate.assert_called_with(rate)
+
+
+@pytest.mark.parametrize(
+    ("kind", "domain", "counted"),
+    [(ComponentKind.CLIENT, "bob", 30), (ComponentKind.CLIENT, "alice", 0), (ComponentKind.COORDINATOR, "bob", 0)],
+)
+def test_only_the_programs_of_other_members_count_as_readers(kind, domain, counted):
+    uplink, connection = Uplink(), Mock(sent_bytes=500, is_closed=False)
+    for _ in range(3):
+        uplink.note_reader(Mock(connection=connection, peer=Mock(kind=kind, member_domain=domain)), "alice")
+        connection.sent_bytes += 10
+    connection.is_closed = True
+    assert [uplink.reads.take(), uplink.reads.take()] == [counted, 0]
+    assert not uplink.reads.connections
