@@ -87,14 +87,17 @@ def test_a_miss_counts_when_it_is_repeated_and_silence_never() -> None:
 
     examination = examine(held, hangs_once, random)
     assert (examination.asked, examination.missing) == (32, {})
-    silent = Examination(deque([Challenge((b"store", b"film"), 0.5)]))
-    assert silent.next(0.0) == silent.next(0.0)
-    for answer in (ChallengeResult.MISSING, ChallengeResult.SILENCE):
-        question = silent.next(1200.0 * (answer is ChallengeResult.SILENCE))
-        assert question is not None
-        silent.note(question, answer, 0.0)
-    assert silent.next(3601.0) is None
-    assert (silent.is_over, silent.has_failed) == (True, False)
+
+
+@pytest.mark.parametrize("second", [ChallengeResult.MISSING, ChallengeResult.SHOWN])
+def test_a_holder_that_is_switched_off_after_a_miss_is_asked_again_on_its_return(second: ChallengeResult) -> None:
+    film = Challenge((b"store", b"film"), 0.5)
+    examination = Examination(deque([film]))
+    examination.note(film, ChallengeResult.MISSING, 0.0)
+    assert not examination.note(film, ChallengeResult.SILENCE, 1200.0)
+    assert examination.next(DAY_SECONDS) == film
+    examination.note(film, second, DAY_SECONDS)
+    assert (examination.is_over, examination.has_failed) == (True, second is ChallengeResult.MISSING)
 
 
 @pytest.mark.parametrize("others", [0, 1])

@@ -6,7 +6,7 @@ Half of them are drawn by files, half by bytes: neither many small files nor one
     question --shown--> done
              --silence--> asked later; silence is no miss
              --missing--> asked again 20 minutes later --missing--> the copy does not count
-                                                       --shown, or silence for an hour--> done
+                                                       --shown--> done
                                                --the holder stated it as lost, and had it back--> it was missing
 
 What a home may just have read elsewhere shows nothing; with that alone it fails.
@@ -27,7 +27,6 @@ DAY_SECONDS = 86_400.0
 QUESTIONS_A_DAY = 32
 MOST_QUESTIONS = 480  # 15 days that are made up
 AGAIN_SECONDS = 1200.0
-WITHIN_SECONDS = 3600.0  # the second miss
 FAILED_SHARE = 0.25  # who lacks so much of a day's questions counts as gone
 LEAST_BORROWED = 16  # of a few files all may be open in a player
 
@@ -95,10 +94,8 @@ class Examination:
 
     def next(self, now: float) -> Challenge | None:
         """What to ask now; None: nothing, until later or for good (`is_over`)."""
-        for version, suspect in list(self._suspects.items()):
-            if now - suspect.first_at > WITHIN_SECONDS:
-                del self._suspects[version]
-            elif now - suspect.first_at >= AGAIN_SECONDS:
+        for suspect in self._suspects.values():
+            if now - suspect.first_at >= AGAIN_SECONDS:
                 return suspect.question
         return self.waiting[0] if self.waiting else None
 
