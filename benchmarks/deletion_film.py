@@ -87,7 +87,7 @@ def watch(home: Home, what: str) -> dict[str, object]:
     with opened(home.path) as catalog:  # no round is due by itself
         note_running(catalog.writer, DAY_SECONDS)
         note_round(catalog.writer)
-        note_running(catalog.writer, 1)
+        catalog.database.execute("DELETE FROM meta WHERE key = 'postponed_bytes'")  # set at the end of each search
     home.start()
     home.ok("put", home.path.parent / "small", "/media/small")
     home.ok("rm", "/media/small")
@@ -125,7 +125,9 @@ def watch(home: Home, what: str) -> dict[str, object]:
 def round_is_over(home: Home) -> bool:
     with closing(sqlite3.connect(f"file:{home.path / 'catalog.db'}?mode=ro", uri=True)) as database:
         meta = dict(database.execute("SELECT key, value FROM meta"))
-    return bool(meta["deletion_round"] == meta["running_seconds"])
+        query = "SELECT 1 FROM unneeded_chunks WHERE deleted = 0 AND was_listed = 1 AND since <= ?"
+        due = database.execute(query, (meta["running_seconds"] - DAY_SECONDS,)).fetchone()
+    return "postponed_bytes" in meta and due is None
 
 
 def main() -> None:

@@ -59,7 +59,7 @@ def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:
 
 
 def is_round_due(writer: FeedWriter) -> bool:
-    """Whether this home ran for a day since it last compared its nodes with what is needed."""
+    """Whether this home ran for a day since it last released what had ended, and then searched its nodes."""
     last = writer.database.meta("deletion_round")
     return last is None or running_seconds(writer) - last >= DAY_SECONDS
 

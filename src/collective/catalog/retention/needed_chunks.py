@@ -68,7 +68,8 @@ class Garbage:
     `held_back_bytes`: what stays only for the members `lacking_lists`, or for adopted `lost_lists`, as the module says;
     `own_held_back_bytes`: the part of it that own versions list. `lost_lists`: versions in own DataStores that lack a
     page and are stated as lost; filled also when the search raises.
-    `last_readable`: chunks of copies that were given up, while none of their holders can be relied on."""
+    `last_readable`: chunks of copies that were given up, while none of their holders can be relied on.
+    `awaited`: the members that hold copies which would be surplus here if all were in step."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
@@ -80,6 +81,7 @@ class Garbage:
     lost_lists: list[Version] = field(default_factory=list)
     lacking_lists: set[str] = field(default_factory=set)
     last_readable: set[bytes] = field(default_factory=set)
+    awaited: set[str] = field(default_factory=set)
 
 
 def newest_contents(writer: FeedWriter) -> object:
@@ -222,6 +224,7 @@ class _Search:
                 version,
             ):
                 self._keep(store_id, feed_pb2.Layout.FromString(raw))
+        members = self._writer.reader.active_members()
         for rows in _portions(self._writer, "NOT released"):
             for store_id, version_id, raw, is_here, is_placed, is_held, is_given_up, is_written_here in rows:
                 if not (is_here or is_placed or is_held or is_given_up or self._pages):
@@ -231,6 +234,8 @@ class _Search:
                 if needs_chunks and not is_placed and is_surplus_here(self._writer, place, in_step):
                     found.surplus.append(place)
                     needs_chunks = place[1] in self.named
+                elif needs_chunks and not is_placed and is_surplus_here(self._writer, place, members):
+                    found.awaited.update(self._writer.reader.placed_members(*place))
                 elif is_given_up and not needs_chunks:
                     holders = self._writer.reader.holders(*place)
                     needs_chunks = not holders

@@ -1,7 +1,8 @@
 """Frees space: owners release contents whose time is over, and every home deletes its own unneeded chunks.
 
-    once a day of running, soon after this home released something, and while a node is nearly full:
+    once a day of running:
         own DataStores:  contents that ended --forgotten--> versions that nothing names --released
+    then too, soon after a start, a release or the return of an awaited member, and while a node is nearly full:
         own nodes:       all chunks - what is needed = unneeded --a day, or seven--> deleted
 
 Everything is compared each time, so an interrupted round leaves nothing to continue. It begins only when everything is
@@ -41,6 +42,7 @@ from collective.transfer.time_slices import by_count, in_slices
 NOTE_SECONDS = 600.0  # running time is written down so often: a crash forgets no more
 LOOK_SECONDS = 5.0
 START_SECONDS = 5.0  # until the nodes have registered and the mounts have reported what they have
+SETTLE_SECONDS = 600.0  # until a home that has started has its entries, and has compared its nodes with them
 RETRY_SECONDS = 300.0  # at most, after a round that had to stop; the first pauses are shorter …
 PAUSE_FACTOR = 10  # … but so many times as long as the round took
 LEAST_SECONDS = 3600.0  # between two rounds, each of which reads every list of chunks there is; unless a node is full
@@ -72,18 +74,21 @@ class Deletion:
     _pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, RETRY_SECONDS))  # after a round stopped
     _short_until: float = -math.inf
     _placed: int = 0  # versions on this home at the last look
+    _awaited: Set[str] = frozenset()  # absent members for which the last round kept surplus copies
     _gate: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self) -> None:
         """For ever. Ends by cancellation."""
         self._noted_at = self.catalog.clock.monotonic()
         self._pause.until = self._noted_at + START_SECONDS
+        self._next_at = min(self._next_at, self._noted_at + SETTLE_SECONDS)  # the last process may have planned one
         while True:
             await sleep_about(LOOK_SECONDS)
             now = self.catalog.clock.monotonic()
             try:
                 await self._note_running(now)
                 self._note_releases(now)
+                self._note_returns(now)
                 if self._pause.is_over(now):
                     await self.tick(now)
                     self._pause.reset()
@@ -119,6 +124,11 @@ class Deletion:
             self.soon()
         self._placed = placed
 
+    def _note_returns(self, now: float) -> None:
+        """The daily round may always come while an awaited member's home is off."""
+        if self._awaited and self._awaited & self.in_step():
+            self._next_at = min(self._next_at, max(now + SETTLE_SECONDS, self._last_at + LEAST_SECONDS))
+
     def need_room(self) -> None:
         """Something did not fit."""
         if self.catalog.clock.monotonic() >= self._short_until:
@@ -138,6 +148,8 @@ class Deletion:
         if is_due or now >= self._next_at:
             self._next_at, self._last_at = math.inf, now
             await self.sweep()
+        if is_due:  # rounds in between release nothing, so they must not put off the next daily one
+            await self.catalog.change(note_round)
 
     # ------------------------------------------------------------ the owner's half
 
@@ -209,6 +221,7 @@ class Deletion:
                     await asyncio.sleep(self.rest_seconds)
             finally:
                 self.lost_lists = found.lost_lists
+            self._awaited = found.awaited - self.in_step()
             for_others_bytes = found.held_back_bytes - found.own_held_back_bytes
             await self.catalog.change(note_counted, found.hosted_bytes, counted, for_others_bytes)
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
@@ -223,7 +236,6 @@ class Deletion:
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found.last_readable)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
-            await self.catalog.change(note_round)
         self.stopped_by = ""
         left = await asyncio.to_thread(unneeded.leaving, self.catalog.writer)
         if left.size_bytes or left.postponed_bytes:
