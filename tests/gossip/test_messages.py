@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Refused
 from collective.core.versions import VersionRange
 from collective.gossip import LAN, Deliver, Engine, Head, LocalMember, Persist, Send
 from collective.gossip.announcements import STAMP_BLOCK
+from collective.gossip.membership import SendProbe
 from collective.gossip.messages import (
     MAX_ENDPOINTS,
     MAX_REPEATED,
@@ -370,7 +371,8 @@ def test_heads_do_not_pile_up_for_a_busy_peer() -> None:
     assert sum(map(len, sends(alice.flush(BOB), BOB))) < 150_000
 
 
-def test_a_summary_covers_the_pushes_that_joined_its_message() -> None:
+@pytest.mark.parametrize("probes", [1, 2])
+def test_a_summary_covers_the_pushes_that_waited_with_it(probes: int) -> None:
     """With the summary from before the push, bob would take himself to have all that alice has."""
     alice, bob = an_engine(busy={BOB}), an_engine(BOB)
     alice.start(b"", [BOB], {}, 0.0)
@@ -378,8 +380,9 @@ def test_a_summary_covers_the_pushes_that_joined_its_message() -> None:
     alice.statements.keep(bob.statements.get(BOB))
     bob.statements.keep(alice.statements.get(ALICE))
     alice.membership.heard(BOB, 1, 0.0)
-    alice.unreachable(BOB, 0.0)  # a probe, with a summary
+    for nonce in range(probes):  # a message each; the push joins the first
+        alice._probe(SendProbe(BOB, gossip_pb2.Probe.PING, nonce), with_summary=True)
     alice.advanced(b"feed", Head(1, b"e", 1, b"h"), [], 0.0)
-    (raw,) = sends(alice.flush(BOB), BOB)
-    bob.receive(ALICE, raw, 0.0)
+    for raw in sends(alice.flush(BOB), BOB):
+        bob.receive(ALICE, raw, 0.0)
     assert bob.membership.peers[ALICE].known == {b"feed": (1, 1)}

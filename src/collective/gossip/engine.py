@@ -523,8 +523,8 @@ class Engine:
         return self.entropy.summary(peer, self.statements.sum())
 
     def _signed(self, peer: str, message: GossipMessage) -> bytes:
-        if message.summary and message.pushes:
-            message.summary = self._summary(peer)  # one from before the pushes would show the peer as caught up
+        if message.summary and peer in self._busy:
+            message.summary = self._summary(peer)  # one that has waited could show the peer as caught up
         thought = self.membership.peers.get(peer)
         if thought is not None and thought.state in (State.SUSPECT, State.DEAD) and thought.incarnation:
             # it is the first that should know what is thought of it
