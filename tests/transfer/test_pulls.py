@@ -109,7 +109,7 @@ def test_who_lacks_an_own_feed_is_not_told_that_nothing_is_kept_of_it(tmp_path: 
     request = control_pb2.FollowRequest(all_feeds=True, heads=heads)
 
     async def answers() -> list[control_pb2.FollowReply]:
-        return [reply async for reply in taker._answers(bob.own_domain, request)]
+        return [reply async for reply in taker._answers(bob.own_domain, request, 15, ())]
 
     entries, end = asyncio.run(answers())
     assert entries.feed_id == store

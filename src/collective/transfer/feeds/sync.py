@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
@@ -31,7 +31,9 @@ REPLY_BYTES = 256 * 1024  # per message, a single entry apart: two seconds of a 
 REPLY_ENTRIES = 256
 BYTES_AT_ONCE = 256 * 1024  # applied in one turn of the writer thread: some 3,000 operations, 0.15 s
 SILENCE_SECONDS = 15.0
-STREAM_SECONDS = SILENCE_SECONDS + MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND  # gRPC shows only whole messages
+MOST_TIMEOUT_SECONDS = 240.0  # a message arrives at 1 KiB/s, the largest entry at 3
+CONGESTED_SECONDS = 3600.0  # a longer timeout lasts so long: small pulls succeed on a congested line too
+LARGEST_ENTRY_SECONDS = MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND
 CONNECT_SECONDS = 10.0
 ORPHANED_RETRY_SECONDS = 60.0
 
@@ -118,6 +120,7 @@ class EntryTaker:
     no owner makes another."""
     _entries_only: set[str] = field(default_factory=set)  # peers from or through whom a snapshot could not be had
     _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
+    _timeouts: dict[str, tuple[float, float]] = field(default_factory=dict)  # by peer: seconds, and until when
 
     async def take(self, domain: str, feed: bytes, entries: Sequence[bytes]) -> int:
         """Apply entries of one feed in order; how many were new. Raises: what the catalogue raises at the first bad."""
@@ -160,7 +163,8 @@ class EntryTaker:
     async def pull(self, domain: str, feeds: Iterable[bytes] | None = None) -> PullResult:
         """Ask for what these feeds, or all there are, have past our heads. Raises: Unreachable, Refused.
 
-        Of a forked feed nothing more is taken, so it is not asked for.
+        Of a forked feed nothing more is taken, so it is not asked for. A pull that runs out of time doubles the
+        timeout of the next ones: they would else break off at the same message for as long as the line is congested.
         """
         here = self.catalog.reader.heads()
         nothing = feed_pb2.Position()
@@ -179,10 +183,24 @@ class EntryTaker:
         request = control_pb2.FollowRequest(
             heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
         )
-        answers, now = self._answers(domain, request), asyncio.get_running_loop().time
+        now = asyncio.get_running_loop().time
+        began = now()
+        longer_seconds, until = self._timeouts.get(domain, (0.0, began))
+        timeout_seconds = longer_seconds if began < until else SILENCE_SECONDS
+        try:
+            return await self._take_answers(domain, request, timeout_seconds)
+        except Unreachable:
+            if now() >= began + timeout_seconds:
+                self._timeouts[domain] = min(2 * timeout_seconds, MOST_TIMEOUT_SECONDS), now() + CONGESTED_SECONDS
+            raise
+
+    async def _take_answers(
+        self, domain: str, request: control_pb2.FollowRequest, timeout_seconds: float
+    ) -> PullResult:
+        now = asyncio.get_running_loop().time
         asked_at, overdue_seconds = now(), 0.0  # waited for longer than the entries take at the least rate
         progress, complete, returned, left = False, True, False, set[bytes]()
-        async with contextlib.aclosing(answers):
+        async with contextlib.aclosing(self._answers(domain, request, timeout_seconds, left)) as answers:
             async for message in answers:
                 overdue_seconds += now() - asked_at
                 returned = returned or message.keeps_nothing
@@ -190,13 +208,13 @@ class EntryTaker:
                     if message.snapshot_entry:
                         started = await self._start_from(domain, message)
                         progress = started or progress
-                        is_last_resort = feeds is None and request.entries_only
+                        is_last_resort = request.all_feeds and request.entries_only
                         if started or not is_last_resort or self._is_awaited(message.feed_id):
                             complete = False  # what follows it is asked for next
                     elif message.entries and message.feed_id not in left:
                         new = await self.take(domain, message.feed_id, message.entries)
                         progress = new > 0 or progress
-                        if feeds is not None and 2 * new < len(message.entries) and self._has_last(message):
+                        if not request.all_feeds and 2 * new < len(message.entries) and self._has_last(message):
                             return PullResult(progress, complete=False)  # they come from another member, and sooner
                         earned_seconds = sum(map(len, message.entries)) / LEAST_BYTES_PER_SECOND
                         overdue_seconds = max(0.0, overdue_seconds - earned_seconds)
@@ -205,38 +223,40 @@ class EntryTaker:
                 except CollectiveError:
                     left.add(message.feed_id)  # reported by `take`; the other feeds may be fine
                     complete = False
-                if overdue_seconds > SILENCE_SECONDS and not message.caught_up:
+                if overdue_seconds > timeout_seconds and not message.caught_up:
                     raise Unreachable(f"{domain} has sent next to nothing for {overdue_seconds:.0f} s")
                 asked_at = now()
         return PullResult(progress, complete, returned)
 
     async def _answers(
-        self, domain: str, request: control_pb2.FollowRequest
+        self, domain: str, request: control_pb2.FollowRequest, timeout_seconds: float, left: Container[bytes]
     ) -> AsyncGenerator[control_pb2.FollowReply, None]:
         """What a member has to say, up to the end: each message is asked for; homes of earlier releases stream them.
+        The rest of a feed that the caller adds to `left` is not asked for.
         Raises: Unreachable (it says nothing, or the same again, and would be asked without end)."""
-        while (reply := await self.coordinators.call_by_data(domain, FOLLOW, request, SILENCE_SECONDS)) is not None:
+        while (reply := await self.coordinators.call_by_data(domain, FOLLOW, request, timeout_seconds)) is not None:
             yield reply
             if reply.caught_up:
                 return
             after = feed_pb2.FeedHead(feed_id=reply.feed_id)
             with contextlib.suppress(CollectiveError):  # what cannot be read was refused: on with the next feed
-                if reply.entries:
+                if reply.entries and reply.feed_id not in left:
                     after.head.CopyFrom(position_in(reply.entries[-1]))
             if after == request.after or not (reply.entries or reply.snapshot_entry):
                 raise Unreachable(f"{domain} says that there is more, and does not send it")
             request.after.CopyFrom(after)
+        timeout_seconds += LARGEST_ENTRY_SECONDS  # gRPC shows only whole messages
         async with contextlib.aclosing(
             self.coordinators.stream(domain, FOLLOW.name, request, FOLLOW.reply, CONNECT_SECONDS)
         ) as replies:
             try:
                 while True:
-                    async with asyncio.timeout(STREAM_SECONDS):
+                    async with asyncio.timeout(timeout_seconds):
                         if (reply := await anext(replies, None)) is None:
                             return
                     yield reply
             except TimeoutError:
-                raise Unreachable(f"{domain} has sent nothing for {STREAM_SECONDS:.0f} s") from None
+                raise Unreachable(f"{domain} has sent nothing for {timeout_seconds:.0f} s") from None
 
     def _is_awaited(self, feed_id: bytes) -> bool:
         """Whether a recovery waits for a feed's snapshot. An owner named with `--without` may have the only copy."""
