@@ -158,7 +158,7 @@ def _rights_are_read_once(patch: pytest.MonkeyPatch) -> None:
 
 def _pulls_are_answered_to_anybody(patch: pytest.MonkeyPatch) -> None:
     """A right to follow is checked when feeds are listed, and not where entries leave."""
-    patch.setattr(EntryServer, "_may_follow", lambda self, member: set(self._catalog.reader.heads()))
+    patch.setattr(EntryServer, "_may_follow", lambda self, member, feed_id, is_named: True)
 
 
 def _a_lost_reader_keeps_the_key(patch: pytest.MonkeyPatch) -> None:

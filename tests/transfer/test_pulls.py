@@ -7,9 +7,10 @@ import contextlib
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation, put
+from support.catalogs import FEDERATION, TestFederation, operation_id, put
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, maintenance
@@ -116,3 +117,31 @@ def test_who_lacks_an_own_feed_is_not_told_that_nothing_is_kept_of_it(tmp_path: 
     assert end.caught_up
     assert not end.keeps_nothing
     federation.close()
+
+
+@pytest.mark.long
+async def test_a_pull_judges_each_datastore_a_few_times(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    alice.writer.choose_hosts = lambda feed, replicas, others: []
+    for number in range(20):
+        datastores.create_datastore(alice.writer, b"/%d" % number, feed_pb2.MEDIA, 1, {})
+        if number % 2:
+            datastores.grant(alice.writer, b"/%d" % number, [feed_pb2.READ], "*@*.collective")
+    allowed = alice.reader.feeds_for(bob.own_domain, federation.clock.wall())
+    taker, request = taker_from(EntryServer(alice), bob), control_pb2.FollowRequest(all_feeds=True)
+    with patch.object(alice.reader, "may_follow", wraps=alice.reader.may_follow) as judged:
+        sent = {reply.feed_id async for reply in taker._answers(alice.own_domain, request, 15, ()) if reply.entries}
+    assert sent == allowed & alice.reader.heads().keys() < alice.reader.heads().keys()
+    assert judged.call_count <= 3 * 20
+    federation.close()
+
+
+async def test_a_stream_ends_with_the_removal_of_its_caller(tmp_path: Path) -> None:
+    homes = TwiceLost(tmp_path)
+    answers = EntryServer(homes.alice).follow(homes.bob.own_domain, control_pb2.FollowRequest(all_feeds=True))
+    assert (await anext(answers)).entries
+    removal = feed_pb2.RemoveMember(member_domain=homes.bob.own_domain)
+    homes.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    assert [reply.caught_up async for reply in answers] == [True]
+    homes.federation.close()

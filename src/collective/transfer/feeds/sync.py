@@ -53,16 +53,14 @@ class EntryServer:
         their_heads = {head.feed_id: head.head for head in request.heads}
         await asyncio.to_thread(contacts.note_contact, self._catalog.writer, member_domain)
         self._catalog.writer.member_responses.note_heads(member_domain, request.heads)
-        asked = self._may_follow(member_domain) if request.all_feeds else set(their_heads)
-        # also without a definition here: the owner's request may overtake the one that she has signed again
-        owned = self._stores_of(member_domain) & their_heads.keys()
-        feeds = self._catalog.reader.in_dependency_order(asked | owned)
+        reader = self._catalog.reader
+        feeds = reader.in_dependency_order(reader.heads() if request.all_feeds else their_heads)
         after = request.after
-        if after.feed_id in feeds:  # else it may not be followed any more: all that is lacking once more
+        if after.feed_id in feeds:  # else it is gone from here: all that is lacking once more
             feeds = feeds[feeds.index(after.feed_id) + (not after.HasField("head")) :]
         for feed_id in feeds:
             theirs = after.head if feed_id == after.feed_id else their_heads.get(feed_id)
-            while feed_id in self._may_follow(member_domain) or feed_id in self._stores_of(member_domain):
+            while self._may_follow(member_domain, feed_id, is_named=feed_id in their_heads):
                 # in a thread: what is read from the disk may take a while
                 offer, entries = await asyncio.to_thread(self._beyond, feed_id, theirs, request.entries_only)
                 if offer is not None:
@@ -86,15 +84,17 @@ class EntryServer:
             feed_id, theirs, max_bytes=REPLY_BYTES, max_entries=REPLY_ENTRIES
         )
 
-    def _stores_of(self, member_domain: str) -> set[bytes]:
-        query = "SELECT f.feed_id FROM feeds f JOIN members ON domain = owner WHERE kind = 'store' AND owner = ?"
-        return set(self._catalog.database.column(f"{query} AND NOT removed", member_domain))
-
-    def _may_follow(self, member_domain: str) -> set[bytes]:
-        """Except the feeds of members whose admission was rolled back: the asker could not verify them."""
-        query = "SELECT feed_id FROM feeds WHERE kind = 'member' EXCEPT SELECT feed_id FROM members"
-        feeds = self._catalog.reader.feeds_for(member_domain, self._catalog.clock.wall())
-        return feeds.difference(self._catalog.database.column(query))
+    def _may_follow(self, member_domain: str, feed_id: bytes, *, is_named: bool) -> bool:
+        """As `Reader.feeds_for`, of one feed. `is_named`: in the member's request."""
+        reader, database = self._catalog.reader, self._catalog.database
+        if (feed := reader.feed(feed_id)) is None or member_domain in reader.removed_members():
+            return False
+        if feed.kind != "store":  # the asker could not verify the feed of a member whose admission was rolled back
+            return feed.kind == "root" or database.has("SELECT 1 FROM members WHERE feed_id = ?", feed_id)
+        if is_named and feed.owner == member_domain and member_domain in reader.active_members():
+            return True  # also without a definition here: the request may overtake the one that is signed again
+        store = reader.find_store(feed_id)
+        return store is not None and reader.may_follow(member_domain, store, self._catalog.clock.wall())
 
 
 @dataclass(frozen=True)
