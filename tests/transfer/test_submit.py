@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 from contextlib import AbstractAsyncContextManager
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
@@ -23,10 +22,9 @@ from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.feeds.gossip_view import read_heads, read_moved
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes import commit_service
-from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.lease_table import Directory
 from collective.transfer.writes.validation import OPERATIONS_PER_ENTRY, touched_directories
-from collective.wire import control_pb2, feed_pb2, lane_pb2, submit_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 CHUNK = b"i" * 32
 
@@ -528,14 +526,3 @@ async def test_nothing_is_committed_past_a_part_of_a_call_that_failed(
             await alice.submit.submit(media.feed_id, [folder, *files], compare_and_set=False)
     await alice.submit.submit(media.feed_id, [folder, *files], compare_and_set=False)
     assert alice.names(b"/media") == [b"folder"]
-
-
-async def test_the_mark_of_leases_is_made_when_the_disk_has_room_again(alice: WritingMember) -> None:
-    mark = Mock(side_effect=[OSError(errno.ENOSPC, "full"), None, None])
-    leases = LeaseService(SYSTEM, alice.events, out_before=False, mark=mark, space=Mock(), journals=dict)
-    mount = Mock(state={}, connection=Mock(closed=asyncio.Event()))
-    for _ in range(3):
-        assert (await leases.lease_directory(mount, lane_pb2.LeaseDirectoryRequest(inode=1))).granted
-    assert mark.call_count == 2
-    mount.connection.closed.set()
-    await leases.close()

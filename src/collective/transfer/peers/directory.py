@@ -171,7 +171,7 @@ class PeerDirectory:
         for domain, endpoint in self._unpublished.items():
             if not is_indirect(endpoint):
                 saved.setdefault(domain, []).insert(0, endpoint)
-        with contextlib.suppress(OSError):  # the disk is full, or no descriptor is left: the next call saves it
+        with contextlib.suppress(OSError):  # no descriptor is left for a local port: the next call saves it
             if self.traversal is not None:
                 for domain in self.members():
                     saved.setdefault(domain, []).append(self.traversal.for_other_processes(domain))

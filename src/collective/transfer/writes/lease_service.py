@@ -57,8 +57,9 @@ class LeaseService:
     """Grants directory leases to this home's own mounts.
 
     `out_before`: an earlier run ended with leases out. `mark(True)` is called before the first lease is granted,
-    `mark(False)` when none is out any more; the mark must survive a crash of this process. `space` is what this home's
-    nodes have. `journals` are those on the disk that are not empty: whether a process has each one's lock.
+    `mark(False)` when none is out any more; the mark must survive a crash of this process, and `mark` raises nothing.
+    `space` is what this home's nodes have. `journals` are those on the disk that are not empty: whether a process has
+    each one's lock.
     """
 
     def __init__(
@@ -409,9 +410,8 @@ class LeaseService:
             self._set_mark(out=False)
 
     def _set_mark(self, *, out: bool) -> None:
-        with suppress(OSError):  # the disk is full or read-only: tried again with the next lease
-            self._mark(out)
-            self._marked = out
+        self._mark(out)
+        self._marked = out
 
     def _wake(self) -> None:
         self._changed.set()
