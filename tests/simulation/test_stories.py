@@ -19,6 +19,6 @@ def test_a_seed_is_one_story(template: Template, room: Path) -> None:
     for story in (first, second):
         story.run()
     assert len(first.mishaps.events) > 5
-    assert first.mishaps.events == second.mishaps.events
+    assert first.mishaps.events == [event.replace("/second/", "/first/") for event in second.mishaps.events]
     assert first.street.now == second.street.now
     assert first.street.network.bytes == second.street.network.bytes > 10_000
