@@ -1016,6 +1016,31 @@ async def test_a_copy_that_takes_weeks_keeps_its_first_chunks(
     assert (len(sent), len(there), len(copies_to_send(alice))) == (days, days, 0)
 
 
+async def test_a_home_that_runs_half_an_hour_a_day_finishes_a_copy(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store_id, (alice, bob, _), there = store_of(world), world.federation.catalogs.values(), world.nodes[BOB].chunks
+    put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(os.urandom(32), 8 << 20) for _ in range(12)])
+    world.federation.sync()
+    today = []
+
+    def push(node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        for id_ in set(request.chunk_ids) - there:
+            if today:
+                raise Unreachable("switched off")
+            today.append(id_)
+            there.add(id_)
+            world.federation.clock.advance(1800)
+        return lane_pb2.PushReply()
+
+    monkeypatch.setattr(Node, "push", AsyncMock(side_effect=push))
+    for _ in range(12):
+        today.clear()
+        await world.rounds(world.maker(), 1)
+        run_for_a_day(world, bob)
+    assert (len(there), copies_to_send(alice)) == (12, [])
+
+
 @pytest.mark.parametrize("files", [1, 3])
 async def test_what_a_host_refuses_for_a_minute_goes_to_another(world: World, files: int) -> None:
     """bob's member record still offers room. When carol refuses too, the copies do not go back and forth."""
