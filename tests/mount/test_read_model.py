@@ -281,3 +281,46 @@ async def test_a_late_page_does_not_move_reads_to_a_slower_holder(tmp_path):
         await read_seconds(reader, film, 0)
         near.set_fault("hung coordinator")
         assert await read_seconds(reader, film, 3000) < 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("mbit", [5, 50])
+@in_virtual_time
+async def test_a_jump_waits_for_little_on_a_thin_line_to_a_near_holder(tmp_path, mbit, is_own):
+    world = World(tmp_path)
+    film = world.add_file([Home(world, 0.001, mbit * 125_000, is_own=is_own)])
+    async with world.mounted() as reader:
+        await read_seconds(reader, film, 100)
+        await read_seconds(reader, film, 0, 12)
+        assert await read_seconds(reader, film, 50) < 14 / mbit + 0.2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("other_mbit", [5, 200])
+@in_virtual_time
+async def test_a_near_holder_on_a_thin_line_is_left_only_for_a_faster_one(tmp_path, other_mbit, is_own):
+    world = World(tmp_path)
+    near, other = Home(world, 0.0005, 10 * 125_000, is_own=is_own), Home(world, 0.03, other_mbit * 125_000)
+    async with world.mounted() as reader:
+        await read_seconds(reader, world.add_file([near]), 0)
+        await read_seconds(reader, world.add_file([near, other]), 0, 12)
+        sent_bytes = world.fetcher.connections.received_bytes(other.domain)
+        assert sent_bytes > 6 * MIB if other_mbit > 10 else sent_bytes < MIB
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_a_disk_that_seeks_is_not_taken_for_a_thin_line(tmp_path):
+    async def seek_and_read(*request):
+        async with disk:
+            await asyncio.sleep(0.013)
+        return await read(*request)
+
+    home = Home(world := World(tmp_path), 0.001, is_own=True)
+    film, disk, read, home.read = world.add_file([home]), asyncio.Lock(), home.read, seek_and_read
+    async with world.mounted():
+        source = await world.fetcher.open(film.reference)
+        await run_all(source.fill(index, 0, 1, memoryview(bytearray(64 * KIB))) for index in range(50))
+        assert source.distant_home is None

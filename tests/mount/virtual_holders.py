@@ -140,9 +140,11 @@ class Home:
 
     FAULTS = ("off", "silent", "slow", "cuts", "corrupt", "truncates", "empty", "hung disk", "hung coordinator")
 
-    def __init__(self, world: World, round_trip_seconds: float = 0.03, bytes_per_second: float = 100e6) -> None:
+    def __init__(
+        self, world: World, round_trip_seconds: float = 0.03, bytes_per_second: float = 100e6, *, is_own: bool = False
+    ) -> None:
         self.world, self.round_trip_seconds, self.bytes_per_second = world, round_trip_seconds, bytes_per_second
-        self.domain = f"home{len(world.homes)}.media.collective"
+        self.domain = READER if is_own else f"home{len(world.homes)}.media.collective"
         world.homes[self.domain] = self
         self.fault, self.changed = "", asyncio.Event()
         self.nodes, self.ticket_seconds, self.tickets_issued = ["node0"], 600, 0

@@ -100,7 +100,7 @@ class Source(Protocol):
 
     @property
     def distant_home(self) -> str | None:
-        """That member, unless it is nearby."""
+        """That member, or the node of this home, if the line to it is long or thin."""
         ...
 
     @property

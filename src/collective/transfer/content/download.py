@@ -218,7 +218,7 @@ class VersionSource:
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
         seconds = HEDGE_MOST_SECONDS if holders[2:] else None
         await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        if not with_content or tasks[0].done() or (rate := self._tracker.rate_of(holders[0].domain)) is None:
+        if not with_content or tasks[0].done() or (rate := self._tracker.rate_of(holders[0])) is None:
             return
         # a bare ticket is quicker, and the reader would ask again for the bytes that are on their way with the other
         request = HedgedRequest(self._tracker, self._holders, self._pages.chunk(0))
@@ -252,7 +252,7 @@ class VersionSource:
         except CollectiveError as error:
             self._tracker.failed(holder, error)
         else:
-            if self._tracker.rate_of(holder.domain):  # before the first bytes are asked for
+            if self._tracker.rate_of(holder):  # before the first bytes are asked for
                 holder.expect_round_trip()
             self._learn(holder.domain, opened, opened.sealed)
             opened.sealed = b""
@@ -316,7 +316,7 @@ class VersionSource:
     @property
     def distant_home(self) -> str | None:
         holder = self._holders.best() if self._tracker.rates else None
-        return holder.domain if holder is not None and holder.domain in self._tracker.rates else None
+        return line if holder is not None and (line := self._tracker.line_of(holder)) in self._tracker.rates else None
 
     @property
     def ahead_bytes(self) -> int:
@@ -380,7 +380,7 @@ class VersionSource:
     def _ask_node(self, holder: Holder, chunk: KnownChunk, first: int, out: memoryview) -> asyncio.Future[bool] | None:
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
-        if done is not None and (rate := self._tracker.rates.get(holder.domain)) is not None:
+        if done is not None and (rate := self._tracker.rates.get(self._tracker.line_of(holder))) is not None:
             began = self._fetcher.clock.monotonic()
             done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
         return done
@@ -514,11 +514,12 @@ class VersionSource:
         memory = memoryview(buffer)
 
         async def ask() -> tuple[bytes, memoryview]:
-            rate = self._tracker.rate_of(holder.domain)
+            rate = self._tracker.rate_of(holder)
             question = None if rate is None else rate.asked(fetcher.clock.monotonic())
             place = chunk.id, chunk.page_index, chunk.page, first, count
             seconds = fetcher.read_timeout_seconds(holder.domain)
-            got = await holder.read(*place, memory[:size_bytes], hashes=with_hashes, timeout_seconds=seconds)
+            with self._tracker.watch_line(holder):
+                got = await holder.read(*place, memory[:size_bytes], hashes=with_hashes, timeout_seconds=seconds)
             if got != (list_bytes, size_bytes):
                 raise Corrupt("the answer has another length than was asked for")
             if rate is not None and question is not None:

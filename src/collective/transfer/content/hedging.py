@@ -7,6 +7,8 @@ distant holder may wait for a full line, over which a hedge would bring all byte
     is stuck     it answers much later calls (`line_rate`)
     is slower    than one that is not being asked (`holder_speeds`)
 
+A near holder behind a thin line counts as distant (`thin_lines`).
+
 A holder that was unreachable may be back, so it can be the hedge again. The request fails once each holder has failed.
 
 The caller supplies the calls: nothing here touches a socket or a buffer.
@@ -100,7 +102,7 @@ class HedgedRequest:
         return None
 
     def _reason_to_hedge(self, late: Holder, asked_at: float, others: list[Holder]) -> str | None:
-        rate, speeds = self.tracker.rate_of(late.domain), self.tracker.speeds
+        rate, speeds = self.tracker.rate_of(late), self.tracker.speeds
         if rate is None or self.tracker.connections.quiet_seconds(late.sender) > QUIET_SECONDS:
             return SILENT
         if rate.is_overtaken(asked_at + HEDGE_MOST_SECONDS):

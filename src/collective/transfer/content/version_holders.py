@@ -17,12 +17,14 @@ from collective.transfer.content.absences import Absences
 from collective.transfer.content.holder import Holder, VersionFacts
 from collective.transfer.content.holder_speeds import HolderSpeeds
 from collective.transfer.content.line_rate import LineRate
+from collective.transfer.content.thin_lines import ThinLineWatch
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.version_pages import KnownChunk
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
+THIN_SECONDS = 60.0  # a line counts as thin for so long after a read has shown it
 MOST_ASKING = 256  # requests for tickets: a holder that is slower than the first falls behind
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
@@ -40,7 +42,8 @@ class HolderTracker:
 
     def __post_init__(self) -> None:
         self.backed_off: dict[str, float] = {}  # member -> monotonic time until
-        self.rates: dict[str, LineRate] = {}  # by member, of those that are far
+        self.rates: dict[str, LineRate] = {}  # by `line_of`, of those that are far or thin
+        self._thin_until: dict[str, float] = {}  # monotonic
         self.absences = Absences(self.clock)
         self.speeds = HolderSpeeds(self.clock.monotonic, self.connections.received_bytes, self.end_back_off)
         self._asking: deque[asyncio.Task[None]] = deque()
@@ -71,12 +74,29 @@ class HolderTracker:
             holder.reported.discard(chunk.id)
             self.observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)
 
-    def rate_of(self, domain: str) -> LineRate | None:
-        """What the line to this member carries, if it is far. A near one that is slow has a busy processor or disk."""
-        if domain == self.own_domain or not self.provider.is_far(domain):
-            self.rates.pop(domain, None)
-            return None
-        return self.rates.setdefault(domain, LineRate())
+    def line_of(self, holder: Holder) -> str:
+        """The nodes of another home share a line; each node of this home has its own."""
+        return f"{holder.node_name}@{holder.domain}" if holder.domain == self.own_domain else holder.domain
+
+    def watch_line(self, holder: Holder) -> contextlib.AbstractContextManager[None]:
+        """For the time of a read: find out whether the line to a near holder is thin."""
+        if (line := self.line_of(holder)) in self.rates and line not in self._thin_until:
+            return contextlib.nullcontext()  # it is far
+        return ThinLineWatch(self.connections, holder.sender, lambda: self._note_thin(holder))
+
+    def _note_thin(self, holder: Holder) -> None:
+        """Treat this holder like a distant one for a while."""
+        self._thin_until[self.line_of(holder)] = self.clock.monotonic() + THIN_SECONDS
+        self.rates.setdefault(self.line_of(holder), LineRate())
+
+    def rate_of(self, holder: Holder) -> LineRate | None:
+        """What the line to it carries, if that is long or thin. Else a slow holder has a busy processor or disk."""
+        line = self.line_of(holder)
+        is_thin = line in self._thin_until and self.clock.monotonic() < self._thin_until[line]
+        if is_thin or (holder.domain != self.own_domain and self.provider.is_far(holder.domain)):
+            return self.rates.setdefault(line, LineRate())
+        self.rates.pop(line, None)
+        return None
 
     def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Run a request for a ticket. The reader goes on as soon as any holder has answered."""
@@ -106,14 +126,17 @@ class VersionHolders:
 
     def all(self) -> list[Holder]:
         """The best first. Looked up each time, since copies come and go."""
-        now = self._tracker.clock.monotonic()
-        whole = self._tracker.speeds.fastest_first(self._reader.holders(*self._version))
+        now, own = self._tracker.clock.monotonic(), self._tracker.own_domain
+        domains = self._reader.holders(*self._version)
+        if is_own_thin := own in domains and self._tracker.rate_of(self.of(own)) is not None:
+            domains = sorted(domains, key=lambda domain: domain != own)  # until another home proves faster
+        whole = self._tracker.speeds.fastest_first(domains)
         ordered = sorted(
             map(self.of, (*whole, *self._reader.partial_holders(*self._version))),
             key=lambda holder: (
                 holder.domain not in whole,
                 self._tracker.backed_off.get(holder.domain, 0.0) > now,
-                holder.domain != self._tracker.own_domain,
+                is_own_thin or holder.domain != own,
             ),
         )
         self._ordered_at, self._best = now, ordered[0].domain if ordered else ""

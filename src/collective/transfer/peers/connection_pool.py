@@ -157,6 +157,10 @@ class ConnectionPool:
         """The least `DataConnection.quiet_seconds` of the same connections."""
         return min((connection.quiet_seconds for connection in self._to(peer)), default=math.inf)
 
+    def is_transferring(self, peer: str) -> bool:
+        """Whether one of the same connections is in the middle of a frame."""
+        return any(connection.is_transferring for connection in self._to(peer))
+
     def _to(self, peer: str) -> list[DataConnection]:
         every = (*self._current.items(), *self._spares.items())
         return [pooled.connection for (address, _), pooled in every if peer in (address, address.partition("@")[2])]
