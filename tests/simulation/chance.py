@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support import signatures
 
+from collective.core.clustered_ids import new_operation_id, new_version_id
+
 __all__ = ["seeded"]
 
 
@@ -28,6 +30,8 @@ def seeded(seed: int) -> Iterator[None]:
     with (
         mock.patch("collective.catalog.feeds.applier.verify_signature", signatures.verify_once),
         mock.patch("os.urandom", random.randbytes),
+        mock.patch.object(new_operation_id, "_left", 0),
+        mock.patch.object(new_version_id, "_left", 0),
         mock.patch("collective.identity.authority.generate_signing_key", signing_key),
         mock.patch("support.catalogs.generate_signing_key", signing_key),
         mock.patch("support.catalogs.generate_wrapping_key", wrapping_key),

@@ -9,7 +9,6 @@ over.
 
 from __future__ import annotations
 
-import os
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -32,6 +31,7 @@ from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
+from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Misconfigured, Refused
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
@@ -355,7 +355,7 @@ class TreeCopier:
         """One more operation. What the owner before made counts as this home's, others' files stay theirs."""
         maker = creator if creator and creator != self.old.owner else self.writer.own_domain
         operation = feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=maker, random=os.urandom(16)),
+            id=feed_pb2.OperationId(writer=maker, random=new_operation_id()),
             actor=actor or f"coord@{maker}",
             time_nanoseconds=time_ns,
             **change,  # type: ignore[arg-type]

@@ -7,12 +7,12 @@ over twice changes nothing: an operation's id is absorbed once, a chunk's id com
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from collective.catalog import DataStore, VersionReference
+from collective.core.clustered_ids import new_operation_id
 from collective.mount.library_interface import Space
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -32,7 +32,7 @@ class Author:
     def operation(self, time_ns: int, **change: Any) -> feed_pb2.TreeOperation:
         """A fresh operation, made at wall time `time_ns`; its id is fixed now. `change`: such as `link=Link(…)`."""
         return feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=self.domain, random=os.urandom(16)),
+            id=feed_pb2.OperationId(writer=self.domain, random=new_operation_id()),
             actor=self.actor,
             time_nanoseconds=time_ns,
             **change,

@@ -33,7 +33,7 @@ from collective.core.observe import SILENT, Observer
 
 BUSY_MILLISECONDS = 10_000
 WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, and each commit empties theirs
-WAL_PAGES = 4000  # of 4 KiB, then they go to the file: ids are random, a large entry changes as many pages as it has
+WAL_PAGES = 4000  # of 4 KiB, then they go to the file: a large entry changes a page for each hash that it names
 IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html

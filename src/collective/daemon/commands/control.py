@@ -7,11 +7,11 @@ when none runs, the command takes the home's lock and the very same handlers run
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import AsyncIterator
 
 from google.protobuf.message import Message
 
+from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Unreachable
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_socket
@@ -75,4 +75,4 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
 
 def new_commit(**change: Message) -> control_pb2.CommitRequest:
     """A change with a fresh id, under the name of its field: sending it twice changes nothing the second time."""
-    return control_pb2.CommitRequest(id=feed_pb2.OperationId(random=os.urandom(16)), **change)  # type: ignore[arg-type]
+    return control_pb2.CommitRequest(id=feed_pb2.OperationId(random=new_operation_id()), **change)  # type: ignore[arg-type]

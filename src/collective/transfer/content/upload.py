@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Protocol
 
 from collective.chunks import compute_layout_hash, derive_chunk_key, encrypt_chunk, encrypt_key_page, page_name
+from collective.core.clustered_ids import new_version_id
 from collective.core.errors import Conflict, Corrupt, Misconfigured
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
@@ -325,7 +326,7 @@ def _uploaded(
     pages = [encode_page(chunks[at : at + CHUNKS_PER_PAGE]) for at in starts]
     key_pages = [encrypt_key_page(plan.store_key, keys[at : at + CHUNKS_PER_PAGE]) for at in starts]
     layout = feed_pb2.Layout(
-        version_id=os.urandom(16),
+        version_id=new_version_id(),
         size_bytes=shape.size_bytes,
         chunk_size_bytes=shape.chunk_size_bytes,
         coding=feed_pb2.Coding(k=1, m=0),

@@ -12,7 +12,6 @@ In the old DataStore the files count as removed, and are kept there for as long 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
@@ -31,6 +30,7 @@ from collective.catalog.retention.pins import copy_pins, is_pinned
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.address import member_identity
+from collective.core.clustered_ids import new_operation_id, new_version_id
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.sizes import format_count
 from collective.transfer.time_slices import by_count
@@ -41,7 +41,6 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 LIST_NAMES = 1000
 MAX_NAMES = 50_000  # the coordinator changes nothing else meanwhile: half a minute
 MOST_LOOKS = 8  # for files that come while mounts hand in what they changed
-VERSION_ID_BYTES = 16
 WRITING_SECONDS = 600.0  # a file that was not closed, and has not changed for so long, has lost its writer
 
 
@@ -159,7 +158,7 @@ class _Splitting:
             self._writer.publish(*(feed_pb2.GrantWithdrawal(grant_id=one.id) for one in inside))
 
     def _plan(self, store: DataStore) -> Planner:
-        id_ = feed_pb2.OperationId(writer=self._writer.own_domain, random=os.urandom(VERSION_ID_BYTES))
+        id_ = feed_pb2.OperationId(writer=self._writer.own_domain, random=new_operation_id())
         return Planner(self._writer, store, id_, self._actor, self._now)
 
     def _fill(self, new: DataStore, old: DataStore, folder: Node, found: list[tuple[Node, bytes, Node]]) -> None:
@@ -242,7 +241,7 @@ class _Splitting:
         reader, reference = self._writer.reader, self._writer.reader.tree.content(node)
         assert isinstance(reference, VersionReference)
         made = feed_pb2.Layout.FromString(self._layouts.pop(reference.version_id))
-        made.version_id = os.urandom(VERSION_ID_BYTES)
+        made.version_id = new_version_id()
         placed = reader.placed_members(reference.store_id, reference.version_id)
         made.members[:] = list(dict.fromkeys([self._writer.own_domain, *placed]))
         old_key, new_key = self._key(reference.key_name), self._key(new.key_name)
