@@ -134,6 +134,24 @@ def test_a_full_proxy_is_no_stall_while_keep_alives_come(keep_alives) -> None:
         assert runner.run(run()) != keep_alives
 
 
+@pytest.mark.parametrize(("bytes_per_second", "goes_on"), [(20_000, True), (100, False)])
+def test_a_paced_request_needs_no_keep_alives_while_tcp_delivers_it(monkeypatch, bytes_per_second, goes_on) -> None:
+    async def run() -> bool:
+        caller, now = opened(), asyncio.get_running_loop().time
+        began = now()
+        monkeypatch.setattr(DataConnection, "sent_bytes", property(lambda _: int((now() - began) * bytes_per_second)))
+        caller._side.limits = DEFAULT_LIMITS
+        caller.limit_rate(20_000)
+        call = asyncio.create_task(caller.call(1, b"", bytes(MAX_ENCRYPTED_CHUNK_BYTES), timeout_seconds=120))
+        caller._check()
+        _, pending = await asyncio.wait([call], timeout=MAX_ENCRYPTED_CHUNK_BYTES / 20_000)
+        await end_all([call])
+        return bool(pending)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(run()) == goes_on
+
+
 @pytest.mark.parametrize(("size_bytes", "is_long"), [(100, False), (800_000, True)])
 async def test_a_long_request_is_a_transfer_until_its_call_ends(size_bytes, is_long) -> None:
     """The pool keeps a connection that it has replaced open for so long."""

@@ -96,6 +96,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._reader = FrameReader(self)
         self._queue = SendQueue()
         self._sent_bytes = 0
+        self._is_paced = False  # now or earlier
         self._outgoing = OutgoingCalls(self._queue, self._who)
         self._incoming = IncomingCalls(side.handlers, self._queue, side.memory, side.observer)
         self._silence = SilenceWatch(
@@ -253,6 +254,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def limit_rate(self, bytes_per_second: int) -> None:
         """Send no faster than this from now on; 0: no limit."""
+        self._is_paced |= bytes_per_second > 0
         if self._transport is not None and not self._transport.is_closing():
             limit_rate(self._silence.socket, bytes_per_second)
 
@@ -358,6 +360,8 @@ class DataConnection(asyncio.BufferedProtocol):
             return
         now, limits = self._loop.time(), self._side.limits
         silent_seconds = now - self.heard_at
+        if self._is_paced:  # the kernel's buffer may last for minutes, and earlier releases send no keep-alives
+            self._outgoing.note_acknowledged(self.sent_bytes, now)
         # a proxy takes nothing while its buffer drains: only keep-alives show progress then
         stalled = min(self._queue.stalled_seconds(now), now - self._outgoing.confirmed_at) > limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory

@@ -113,7 +113,8 @@ class OutgoingCalls:
         self._answered_id = 0  # the last
         self._body_bytes, self._body_at = 0, 0.0  # that arrived so far, and when the last did
         self._sent_bytes = 0  # of requests since it was idle, less what keep-alives have confirmed
-        self.confirmed_at = -math.inf  # when a keep-alive last confirmed bytes of a request
+        self._acknowledged_bytes = 0
+        self.confirmed_at = -math.inf  # when a keep-alive or TCP last confirmed bytes of a request
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
         self.last_was_short = False
@@ -182,6 +183,13 @@ class OutgoingCalls:
         """More of a request has arrived there: one TLS record at least, and no more than was sent."""
         if arrived_bytes := min(TLS_RECORD_BYTES, self._sent_bytes):
             self._sent_bytes -= arrived_bytes
+            self.confirmed_at = now
+            self.note_progress(arrived_bytes, now)
+
+    def note_acknowledged(self, total_bytes: int, now: float) -> None:
+        """TCP has delivered so much by now. Less than a TLS record since the last call may be pings alone."""
+        arrived_bytes, self._acknowledged_bytes = total_bytes - self._acknowledged_bytes, total_bytes
+        if arrived_bytes >= TLS_RECORD_BYTES:
             self.confirmed_at = now
             self.note_progress(arrived_bytes, now)
 
