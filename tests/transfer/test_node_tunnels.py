@@ -1,6 +1,7 @@
 """Tunnels that cannot be opened, and those to a home that does not know the method for them."""
 
 import asyncio
+import socket
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -46,3 +47,12 @@ async def test_it_is_not_asked_for_another_node_or_on_a_direct_path(node, place)
 async def test_the_error_names_the_cause_and_no_local_port():
     message, _ = await failure_of("node-01", "waiting/data", Full("too many connections"))
     assert message == "cannot reach node-01 through its coordinator; the tunnel failed: too many connections"
+
+
+async def test_the_ten_segments_that_the_kernel_does_not_pace_are_small():
+    calls = Mock()
+    connector = calls.paths.connector = Connector()
+    with tunnel_to(calls, BOB, f"node-01@{BOB}") as place, socket.create_connection(parse_host_port(place)) as opened:
+        segment_bytes = opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+    await connector.close()
+    assert 10 * segment_bytes < 30_000

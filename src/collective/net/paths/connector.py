@@ -37,6 +37,8 @@ PACED_BYTES = 64 * KIB  # by a relay, whose many connections may all stall
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
 LINGER_SECONDS = 60.0  # for the other side to end too, as Linux waits in FIN-WAIT-2
 BACKLOG = 16
+# Linux paces two segments at a time, and not the first ten. Those of the loopback have up to 64 KiB.
+PACED_SEGMENT_BYTES = 2 * KIB
 
 
 def indirect_kind(place: str) -> str:
@@ -78,15 +80,17 @@ class Connector:
 
     @contextlib.contextmanager
     def proxy(self, connect: Connect) -> Iterator[str]:
-        """The address of a local proxy that listens inside the block. Raises: OSError."""
-        address, accepting = self._listen(connect)
+        """The address of a local proxy for paced connections, which listens inside the block. Raises: OSError."""
+        address, accepting = self._listen(connect, PACED_SEGMENT_BYTES)
         try:
             yield address
         finally:
             accepting.cancel()
 
-    def _listen(self, connect: Connect) -> tuple[str, asyncio.Task[None]]:
+    def _listen(self, connect: Connect, segment_bytes: int = 0) -> tuple[str, asyncio.Task[None]]:
         listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
+        if segment_bytes:
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
         listener.setblocking(False)
         accepting = self._tasks.start(
             accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, connect)))
