@@ -1,14 +1,18 @@
 """How copies share a home's uplink with each other and with readers."""
 
 import math
+from contextlib import ExitStack
 from statistics import mean
 from unittest.mock import Mock
 
 import pytest
 
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.identity import ComponentKind
+from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.replicas.pacing import AWAITED_SHARE, LEAST_SHARE, CopyPacer, SpareCapacity
+from collective.transfer.replicas.sender import RENEW_SECONDS
 
 MB = 1_000_000
 
@@ -81,6 +85,13 @@ def test_another_copy_slows_those_under_way():
         with pacer.share() as rate:
             assert rate == MB // 2
             first.limit_rate.assert_called_with(rate)
+
+
+def test_a_chunk_arrives_before_its_ticket_ends_however_many_share_a_low_limit():
+    pacer = CopyPacer(Mock(uplink=Uplink()), Mock(monotonic=lambda: 0.0), lambda: MB // 10)
+    with ExitStack() as shares:
+        rate = min(shares.enter_context(pacer.share()) for _ in range(12))
+    assert MAX_ENCRYPTED_CHUNK_BYTES / rate < TICKET_SECONDS - RENEW_SECONDS
 
 
 @pytest.mark.parametrize(

@@ -97,6 +97,6 @@ class CopyPacer:
         spare = self._spare.bytes_per_second(
             self.clock.monotonic(), AWAITED_SHARE if self.is_awaited() else LEAST_SHARE
         )
-        rate = min(max(spare / connections, LEAST_BYTES_PER_SECOND), self.bwlimit() / connections or math.inf)
+        rate = max(min(spare, self.bwlimit() or math.inf) / connections, LEAST_BYTES_PER_SECOND)
         self.nodes.uplink.limit(each := int(rate) if rate < math.inf else 0)
         return each
