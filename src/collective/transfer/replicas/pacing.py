@@ -20,6 +20,7 @@ from collective.core.pacing import Waiters
 from collective.transfer.nodes.directory import NodeDirectory
 
 ADJUST_SECONDS = 1.0
+REST_FACTOR = 10  # times as long as the nodes took to answer: their status lists all chunks that they have lost
 WINDOW_SAMPLES = 4  # over which a rate is taken: reads come in bursts
 CAPACITY_WINDOWS = 120
 STALE_SECONDS = 10.0  # without a sample; then measuring begins anew
@@ -83,11 +84,12 @@ class CopyPacer:
 
     async def run(self) -> None:
         """Adjust the rate while copies are under way. Rate and counts travel with the nodes' status."""
-        uplink = self.nodes.uplink
+        uplink, rest_seconds = self.nodes.uplink, 0.0
         while await self._connections.wait():
-            await asyncio.sleep(ADJUST_SECONDS)
+            await asyncio.sleep(max(ADJUST_SECONDS, rest_seconds))
             if self._connections.count:
                 await asyncio.wait([self.nodes.refresh_soon()])
+                rest_seconds = min(REST_FACTOR * self.nodes.status_age_seconds, STALE_SECONDS / 2)
                 self._spare.sample(self.clock.monotonic(), uplink.copies.take(), uplink.reads.take())
                 if uplink.bytes_per_second != self._apply():
                     self.nodes.refresh_soon()
