@@ -1,9 +1,10 @@
 """Three copies of a folder whose owner has one thin uplink to all hosts.
 
-    python benchmarks/uplink.py [--rate MBIT] [--hosts 2] [--folders 4x20000000]
+    python benchmarks/uplink.py [--rate MBIT] [--hosts 2] [--folders 4x20000000] [--film MBIT]
 
 It prints when half and all of the files had their second copy and all their third, the time that the folder needs on
 that line, and the bytes that the owner sent and received for each of the folder's. Needs root and nftables.
+With --film, a host also plays a minute of film from the owner, from the first file's second copy on.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 import checkout  # noqa: F401  # first: it finds everything below
 from support.homes import Federation, Home, wait_for
 from support.networks import Line, Network
+from support.players import Player
 
 LONGEST_SECONDS = 900.0
 
@@ -27,6 +29,17 @@ def wait_for_copies(owner: Home, files: int, copies: int) -> None:
     query = "SELECT count(*) FROM (SELECT 1 FROM copies WHERE held GROUP BY version_id HAVING count(*) >= ?)"
     with closing(sqlite3.connect(f"file:{owner.path}/catalog.db?mode=ro", uri=True)) as database:
         wait_for(lambda: database.execute(query, [copies]).fetchall()[0][0] >= files, "the copies", LONGEST_SECONDS)
+
+
+def play(viewer: Home, library: Path, mbit: float) -> None:
+    library.mkdir()
+    viewer.ok("mount", library)
+    try:
+        player = Player(library / "media" / "film", mbit * 1e6 / 8)
+        player.join(LONGEST_SECONDS)
+    finally:
+        viewer.run("umount", library)
+    print(f"  the film began after {player.start_seconds:.1f} s, stood still for {player.stood_still_seconds:.1f} s")
 
 
 def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
@@ -45,11 +58,19 @@ def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
         (folder / "files").mkdir()
         for number in range(files):
             (folder / "files" / str(number)).write_bytes(os.urandom(size_bytes))
+        if asked.film:
+            (folder / "film").write_bytes(os.urandom(int(60 * asked.film * 1e6 / 8)))
+            alice.ok("datastore", "create", "/media", "--replicas", "1")
+            alice.ok("datastore", "grant", "/media", "read", "host0@media.collective")
+            alice.ok("put", folder / "film", "/media/film")
         network.line(Line(rtt_ms=asked.delay))
         network.limit_upload("alice", asked.rate)
 
         began, before = time.monotonic(), network.sent_and_received_bytes("alice")
         alice.ok("put", folder / "files", "/copied/files", "--level", "local", timeout=LONGEST_SECONDS)
+        if asked.film:
+            wait_for_copies(alice, 1, 2)
+            play(homes.homes["host0"], folder / "library", asked.film)
         for count, copies in ((-(-files // 2), 2), (files, 2), (files, 3)):
             wait_for_copies(alice, count, copies)
             print(f"  {count:,} with {copies} copies: {time.monotonic() - began:.1f} s", flush=True)
@@ -64,6 +85,7 @@ def main() -> None:
     options.add_argument("--rate", type=float, default=20.0, metavar="MBIT", help="to all hosts together")
     options.add_argument("--hosts", type=int, default=2)
     options.add_argument("--folders", nargs="+", default=["4x20000000", "100x2000000"], metavar="FILESxBYTES")
+    options.add_argument("--film", type=float, default=0.0, metavar="MBIT")
     asked = options.parse_args()
     for files, size_bytes in (map(int, one.split("x")) for one in asked.folders):
         seconds = files * size_bytes * 8 / (asked.rate * 1e6)
