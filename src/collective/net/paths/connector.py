@@ -39,6 +39,7 @@ LINGER_SECONDS = 60.0  # for the other side to end too, as Linux waits in FIN-WA
 BACKLOG = 16
 # Linux paces two segments at a time, and not the first ten. Those of the loopback have up to 64 KiB.
 PACED_SEGMENT_BYTES = 2 * KIB
+PACED_BUFFER_BYTES = 128 * KIB  # what waits in a proxy has passed the pacing: Linux would let that grow to megabytes
 
 
 def indirect_kind(place: str) -> str:
@@ -81,16 +82,17 @@ class Connector:
     @contextlib.contextmanager
     def proxy(self, connect: Connect) -> Iterator[str]:
         """The address of a local proxy for paced connections, which listens inside the block. Raises: OSError."""
-        address, accepting = self._listen(connect, PACED_SEGMENT_BYTES)
+        address, accepting = self._listen(connect, is_paced=True)
         try:
             yield address
         finally:
             accepting.cancel()
 
-    def _listen(self, connect: Connect, segment_bytes: int = 0) -> tuple[str, asyncio.Task[None]]:
+    def _listen(self, connect: Connect, *, is_paced: bool = False) -> tuple[str, asyncio.Task[None]]:
         listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
-        if segment_bytes:
-            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
+        if is_paced:
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, PACED_SEGMENT_BYTES)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, PACED_BUFFER_BYTES)
         listener.setblocking(False)
         accepting = self._tasks.start(
             accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, connect)))

@@ -16,7 +16,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.calls import OPEN_TUNNEL
 from collective.net.data.arrivals import greeting
-from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
+from collective.net.paths.connector import LOCAL_PROXY, PACED_BUFFER_BYTES, indirect_kind
 from collective.net.racing import closing_on_error
 from collective.net.tls import handshake_error, keep_socket_alive
 from collective.transfer.peers.client import PeerCalls
@@ -65,5 +65,6 @@ async def _open(coordinators: PeerCalls, member: str, node_address: str) -> sock
         raise Unreachable(f"{member} has to upgrade, or to forward the port of its node")
     with closing_on_error(await connector.open(coordinator, place)) as opened:
         keep_socket_alive(opened)
+        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PACED_BUFFER_BYTES)
         await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))
     return opened
