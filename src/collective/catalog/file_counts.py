@@ -1,6 +1,6 @@
 """Counts the files of a DataStore, and which members hold or lack how many of them; recounts only what changed.
 
-Files are counted in parts: versions by the first two bytes of their ids, which are random, inodes by the thousand.
+Files are counted in parts: versions by the first two bytes of their ids (a cluster), inodes by the thousand.
 Triggers of the connection that writes note the parts that a change touches, and only these are counted again. They are
 temporary, of this process alone: nothing is stored, and the first question reads everything once.
 """

@@ -316,7 +316,7 @@ class VersionSource:
     @property
     def distant_home(self) -> str | None:
         holder = self._holders.best() if self._tracker.rates else None
-        return line if holder is not None and (line := self._tracker.line_of(holder)) in self._tracker.rates else None
+        return self._tracker.line_of(holder) if holder is not None and self._tracker.known_rate(holder) else None
 
     @property
     def ahead_bytes(self) -> int:
@@ -380,7 +380,7 @@ class VersionSource:
     def _ask_node(self, holder: Holder, chunk: KnownChunk, first: int, out: memoryview) -> asyncio.Future[bool] | None:
         cached = self._cached if holder.domain != self._fetcher.own_domain else None
         done = self._fetcher.short_reads.begin(holder, chunk, first, out, cached)
-        if done is not None and (rate := self._tracker.rates.get(self._tracker.line_of(holder))) is not None:
+        if done is not None and (rate := self._tracker.known_rate(holder)) is not None:
             began = self._fetcher.clock.monotonic()
             done.add_done_callback(lambda _: self._note_wait(holder, rate, began, chunk))
         return done

@@ -86,8 +86,15 @@ class HolderTracker:
 
     def _note_thin(self, holder: Holder) -> None:
         """Treat this holder like a distant one for a while."""
+        if holder.domain == self.own_domain and not holder.node_name:
+            return  # every node of this home would count as thin
         self._thin_until[self.line_of(holder)] = self.clock.monotonic() + THIN_SECONDS
         self.rates.setdefault(self.line_of(holder), LineRate())
+
+    def known_rate(self, holder: Holder) -> LineRate | None:
+        """As `rate_of`, but a far holder's round trip is not looked up again."""
+        line = self.line_of(holder)
+        return self.rate_of(holder) if line in self._thin_until else self.rates.get(line)
 
     def rate_of(self, holder: Holder) -> LineRate | None:
         """What the line to it carries, if that is long or thin. Else a slow holder has a busy processor or disk."""

@@ -40,10 +40,14 @@ class SpareCapacity:
         self._limited_samples = 0  # in a row
         self._reading = 0.0  # bytes per second
 
+    @property
+    def is_probing(self) -> bool:
+        """Whether the limit is lifted, to measure the capacity."""
+        return self._limited_samples % CYCLE_SAMPLES >= CYCLE_SAMPLES - PROBE_SAMPLES
+
     def bytes_per_second(self, now: float, least_share: float = LEAST_SHARE) -> float:
         """For all copies together; infinity: no limit."""
-        is_probing = self._limited_samples % CYCLE_SAMPLES >= CYCLE_SAMPLES - PROBE_SAMPLES
-        if is_probing or not self._limited_samples or now - self._sampled_at > STALE_SECONDS:
+        if self.is_probing or not self._limited_samples or now - self._sampled_at > STALE_SECONDS:
             return math.inf
         capacity = max(self._carried)
         return max(capacity - 2 * self._reading, least_share * capacity)
@@ -86,7 +90,7 @@ class CopyPacer:
         """Adjust the rate while copies are under way. Rate and counts travel with the nodes' status."""
         uplink, rest_seconds = self.nodes.uplink, 0.0
         while await self._connections.wait():
-            await asyncio.sleep(max(ADJUST_SECONDS, rest_seconds))
+            await asyncio.sleep(ADJUST_SECONDS if self._spare.is_probing else max(ADJUST_SECONDS, rest_seconds))
             if self._connections.count:
                 await asyncio.wait([self.nodes.refresh_soon()])
                 rest_seconds = min(REST_FACTOR * self.nodes.status_age_seconds, STALE_SECONDS / 2)
