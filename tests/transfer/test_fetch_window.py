@@ -14,7 +14,7 @@ from simulation.loop import VirtualLoop
 
 from collective.core.errors import Full
 from collective.core.layout import ChunkReference, encode_page
-from collective.transfer.content.fetch_window import MOST_BYTES, MOST_FILES, fetch_each
+from collective.transfer.content.fetch_window import FILM_BYTES, MOST_BYTES, MOST_FILES, fetch_each
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 
 
@@ -45,8 +45,8 @@ class Line:
         self.running -= 1
         self.longest_seconds = max(self.longest_seconds, self.monotonic() - began)
 
-    def carry(self, sizes: list[int]) -> Line:
-        run(fetch_each(zip(sizes, sizes, strict=True), self.fetch, lambda: self.received_bytes, self))
+    def carry(self, sizes: list[int], **options: int) -> Line:
+        run(fetch_each(zip(sizes, sizes, strict=True), self.fetch, lambda: self.received_bytes, self, **options))
         assert (len(self.at_once), self.running) == (len(sizes), 0)
         return self
 
@@ -74,6 +74,12 @@ def test_no_file_waits_for_seconds_on_a_thin_line() -> None:
 def test_files_are_tried_one_at_a_time_while_nothing_arrives() -> None:
     assert max(Line(50, lost_at=0).carry([20_000] * 20).at_once) == 1
     assert max(Line(50, lost_at=0.3).carry([20_000] * 200).at_once[-50:]) == 1
+
+
+def test_the_least_number_of_files_holds_while_nothing_arrives_but_not_for_films() -> None:
+    assert max(Line(50, lost_at=0).carry([20_000] * 20, least_files=8).at_once) == 8
+    assert max(Line(50).carry([20_000] * 200, least_files=8).at_once) == MOST_FILES
+    assert max(Line(10_000).carry([FILM_BYTES] * 5, least_files=8).at_once) == 1
 
 
 def test_an_error_ends_the_other_fetches() -> None:

@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,9 +42,10 @@ from collective.daemon.commands.fetch_file import (
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
+from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.version_stream import write_all, write_version
 
-FILES_AT_ONCE = 8  # small files wait for answers and syncs, not for bytes
+LEAST_FILES = 8  # at once: small files wait for syncs, also those whose content is in the database
 CATCH_UP_SECONDS = 5.0  # for a holder that lacks a new grant: entries reach a connected home within a second
 
 
@@ -128,7 +129,6 @@ class _Copy:
         self._other_names: Spool[tuple[Node, Path]] = Spool(spool_folder)
         self._errors: dict[int, CollectiveError] = {}  # by ino
         self._taken: set[Path] = set()  # targets that are named like partial files
-        self._gate = asyncio.Semaphore(FILES_AT_ONCE)
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
         if not node.is_directory:
@@ -137,11 +137,14 @@ class _Copy:
             await asyncio.to_thread(self._walk, node, destination)
             self._note_datastores_elsewhere(node)
         progress = Progress(self._total_bytes, advance)
-        for portion in portions(self._files, lambda file: file[0].size_bytes):
-            self._ask_together(child for child, _ in portion)
-            async with asyncio.TaskGroup() as group:
-                for child, target in portion:
-                    group.create_task(self._fetch(child, target, progress))
+        fetcher = self._side.fetcher
+        await fetch_each(
+            self._sized_files(),
+            lambda file: self._fetch(*file, progress),
+            fetcher.served.total,
+            fetcher.clock,
+            least_files=LEAST_FILES,
+        )
         for child, target in self._other_names:
             await self._link(child, target, progress)
         for folder, target in reversed(self._folders):  # last: what is made in a folder changes its time
@@ -203,6 +206,12 @@ class _Copy:
             _make_special(node, target, self._taken)
             self._result.links += stat.S_ISLNK(node.mode)
 
+    def _sized_files(self) -> Iterator[tuple[tuple[Node, Path], int]]:
+        """For `fetch_each`; the tickets of a portion are asked for when its turn comes."""
+        for portion in portions(self._files, lambda file: file[0].size_bytes):
+            self._ask_together(node for node, _ in portion)
+            yield from ((file, file[0].size_bytes) for file in portion)
+
     def _ask_together(self, files: Iterable[Node]) -> None:
         """Ask for many small files with one question to each home that has them."""
         by_store: dict[bytes, list[VersionReference]] = defaultdict(list)
@@ -217,25 +226,24 @@ class _Copy:
                 self._side.prefetch(references)
 
     async def _fetch(self, node: Node, target: Path, progress: Progress) -> None:
-        async with self._gate:
-            try:
-                if not isinstance(self._tree, PastTree):
-                    node = self._tree.get(node.ino)  # it may have been listed hours ago
-                xattrs = self._attributes(node, target)
-                resumed = await fetch_file(
-                    self._side.fetcher,
-                    self._tree,
-                    node,
-                    target,
-                    xattrs,
-                    progress.of_file(),
-                    lambda: self._note_refused(target),
-                    keeps_copy=bool(self._folders),  # one file that is there was not interrupted
-                    taken=self._taken,
-                )
-            except CollectiveError as error:
-                self._errors[node.ino] = self._result.failures.add(target, error)
-                return
+        try:
+            if not isinstance(self._tree, PastTree):
+                node = self._tree.get(node.ino)  # it may have been listed hours ago
+            xattrs = self._attributes(node, target)
+            resumed = await fetch_file(
+                self._side.fetcher,
+                self._tree,
+                node,
+                target,
+                xattrs,
+                progress.of_file(),
+                lambda: self._note_refused(target),
+                keeps_copy=bool(self._folders),  # one file that is there was not interrupted
+                taken=self._taken,
+            )
+        except CollectiveError as error:
+            self._errors[node.ino] = self._result.failures.add(target, error)
+            return
         if node.mode & SET_ID_BITS:
             self._result.left_out.add("copied without its set-user-ID and set-group-ID bits", target)
         self._result.resumed_bytes += resumed

@@ -17,6 +17,7 @@ from collective.core.tasks import end_all
 WINDOW_SECONDS = 1.0  # a third of the timeout for a ticket, which waits behind these bytes
 MOST_FILES = 32  # half of the calls that a connection takes
 MOST_BYTES = 8 * MIB  # the file that begins last may exceed it; its fetch keeps up to 8 MiB more in memory
+FILM_BYTES = 16 * MIB  # such files go one after the other, whatever `least_files` is: a disk would seek between them
 File = TypeVar("File")
 
 
@@ -25,9 +26,14 @@ async def fetch_each(
     fetch: Callable[[File], Awaitable[None]],
     received_bytes: Callable[[], int],
     clock: Clock,
+    *,
+    least_files: int = 1,
 ) -> None:
     """Fetch each (file, size in bytes), taking the next only when it can begin. `received_bytes` counts what came from
-    other homes so far. Raises: what a fetch raises, after the others are cancelled."""
+    other homes so far. `least_files` run at once however little comes, for fetches that also wait for a disk.
+
+    Raises: what a fetch raises, after the others are cancelled.
+    """
     running: dict[asyncio.Task[None], int] = {}  # with the file's size
     window_bytes = 0.0
 
@@ -38,10 +44,14 @@ async def fetch_each(
         bytes_per_second = (received_bytes() - before) / max(clock.monotonic() - began, 1e-6)
         window_bytes = min(bytes_per_second * WINDOW_SECONDS, MOST_BYTES)
 
+    def is_full() -> bool:
+        limit_bytes = FILM_BYTES if len(running) < least_files else window_bytes
+        return len(running) >= MOST_FILES or sum(running.values()) >= limit_bytes
+
     try:
         for file, size_bytes in files:
             running[asyncio.create_task(measure(file))] = size_bytes
-            while len(running) >= MOST_FILES or (running and sum(running.values()) >= window_bytes):
+            while is_full():
                 done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     del running[task]
