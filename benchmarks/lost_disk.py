@@ -2,7 +2,8 @@
 
     python benchmarks/lost_disk.py [--uplinks 20 20 20 20] [--downlink MBIT] [--replicas 2] [--folders 24x20000000]
 
-The time counts from the coordinator's start. Needs root and nftables.
+With `--machine` the database is lost too, and the home is recovered from its twelve words. The time counts from the
+coordinator's start. Needs root and nftables.
 """
 
 from __future__ import annotations
@@ -16,9 +17,20 @@ from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
 from fetching import time_coordinator
-from support.homes import Federation
+from support.homes import Federation, Home, wait_for
 from support.networks import Line, Network
+from support.terminals import recovery_words_from
 from uplink import wait_for_copies
+
+
+def replace_machine(alice: Home, homes: Federation) -> None:
+    words, friend = recovery_words_from(alice.command("recovery", "setup")), homes.homes["host0"]
+    wait_for(lambda: len(alice.status()["recovery"]["homes"]) == len(homes.homes) - 1, "all to have alice's keys")
+    alice.stop()
+    shutil.rmtree(alice.path)
+    code = friend.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1]
+    recovered = alice.run("recover", "--code", code, *alice.endpoint_option, input=" ".join(words))
+    assert recovered.code == 0, recovered.err
 
 
 def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
@@ -40,9 +52,12 @@ def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
         alice.ok("datastore", "create", "/media", "--replicas", str(asked.replicas))
         alice.ok("put", folder / "files", "/media/files")
         wait_for_copies(alice, files, asked.replicas)
-        alice.stop()
-        shutil.rmtree(alice.path / "storage")
-        (alice.path / "node-01.disk").unlink()
+        if asked.machine:
+            replace_machine(alice, homes)
+        else:
+            alice.stop()
+            shutil.rmtree(alice.path / "storage")
+            (alice.path / "node-01.disk").unlink()
         for name, mbit in uplinks.items():
             network.line(Line(rtt_ms=asked.delay, mbit=mbit), name, "alice")
         network.limit_download("alice", asked.downlink)
@@ -60,6 +75,7 @@ def main() -> None:
     options.add_argument("--uplinks", type=float, nargs="+", default=[20.0] * 4, metavar="MBIT", help="of each host")
     options.add_argument("--downlink", type=float, default=250.0, metavar="MBIT")
     options.add_argument("--replicas", type=int, default=2)
+    options.add_argument("--machine", action="store_true", help="lose the database with the disk")
     options.add_argument("--folders", nargs="+", default=["100x3000000", "20x15000000"], metavar="FILESxBYTES")
     asked = options.parse_args()
     for files, size_bytes in (map(int, one.split("x")) for one in asked.folders):

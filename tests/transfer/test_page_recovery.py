@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from simulation.loop import VirtualLoop
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
+from transfer.stepped_homes import Home, Homes
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
 from collective.core.errors import Unreachable
 from collective.transfer.feeds.page_recovery import PageRecovery
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.wire import feed_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -73,3 +77,56 @@ async def test_a_file_is_not_called_lost_while_the_backup_of_its_list_may_come(t
     await PageRecovery(alice, nobody).tick(0.0)
     assert [*holdings.versions_lost(alice.writer)] == [(store, version)]
     federation.close()
+
+
+def after_a_fire(folder: Path, files_each: int) -> tuple[Homes, Home]:
+    """alice has neither pages nor chunks; bob and carol each hold half of her files."""
+    homes = Homes(folder, ["alice", "bob", "carol"])
+    alice, *friends = homes.running()
+    reader = alice.catalog.reader
+    store = datastores.create_datastore(alice.catalog.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+    for friend in friends:
+        versions = put_versions(alice.catalog, store, files_each, [ALICE, friend.domain])
+        homes.sync()
+        for layout in (reader.layout(store, version) for version in versions):
+            holdings.put_pages(friend.catalog.writer, reader.pages([*layout.pages, *layout.key_pages]))
+            friend.disk.chunks.update(chunks_of_pages(list(reader.pages_of(layout))))
+        holdings.hold(friend.catalog.writer, store, versions)
+    homes.sync()
+    alice.catalog.database.execute("DELETE FROM pages")
+    missing_pages.want_pages(alice.catalog.writer)
+    return homes, alice
+
+
+def test_lists_take_neither_a_round_trip_nor_a_commit_each(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    homes, alice = after_a_fire(tmp_path, 50)
+
+    async def fetch_pages(*asked: Any) -> list[bytes]:
+        await asyncio.sleep(0.04)
+        return await alice.fetch_pages(*asked)
+
+    monkeypatch.setattr(holdings, "put_pages", commit := Mock(wraps=holdings.put_pages))
+    monkeypatch.setattr("collective.transfer.feeds.page_recovery.VERSIONS_PER_PORTION", 60)
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        monkeypatch.setattr(alice.catalog.clock, "monotonic", now := runner.get_loop().time)
+        began = now()
+        runner.run(PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages)).tick(0.0))
+        assert now() - began < 10 * 0.04
+    assert commit.call_count < 20
+    assert alice.catalog.database.value("SELECT count(*) FROM pages") == 200
+    homes.federation.close()
+
+
+async def test_the_repair_does_not_wait_for_the_lists_of_an_absent_friend(tmp_path: Path) -> None:
+    homes, alice = after_a_fire(tmp_path, 2)
+    _, bob, carol = homes.running()
+    carol.stop()
+    await alice.repair.losses.tick(homes.clock.monotonic())
+    await alice.work(0)
+    assert alice.disk.chunks == bob.disk.chunks
+    assert not alice.repair.losses.has_compared()
+    carol.start()
+    await homes.run(60)
+    assert alice.disk.chunks == bob.disk.chunks | carol.disk.chunks
+    assert alice.repair.losses.has_compared()
+    homes.federation.close()

@@ -18,7 +18,7 @@ def end_search(writer: FeedWriter, requests: int) -> None:
 
 
 def pages_wanted(reader: Reader) -> int:
-    """How many requests for a search are open; 0 when no page is missing."""
+    """How many requests for a search are open; 0 when no page is missing. Each search that finds pages changes it."""
     return reader.database.meta("pages_wanted") or 0
 
 

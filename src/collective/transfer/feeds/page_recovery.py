@@ -8,20 +8,40 @@ members. If no member has the list of a version, this home states that version a
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from functools import partial
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.holdings import versions_needing_pages
 from collective.catalog.recovery import missing_pages
+from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import page_name
+from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Unreachable
+from collective.core.layout import VersionLayout
+from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.time_slices import by_count
 
 PAGES_PER_CALL = 32
 VERSIONS_PER_SLICE = 64  # some 10 ms
+VERSIONS_PER_PORTION = 1024  # the window of calls begins anew for each
+LISTED_CHUNK_BYTES = 70  # id, size and key
 PAUSE_SECONDS = 30.0  # between two rounds …
-RETRIES_PER_SECOND = 500  # … or longer, so that versions of an absent holder take a tenth of a core at most
+RETRIES_PER_SECOND = 250  # … or longer, so that versions of an absent holder take a tenth of a core at most
+_Wanted = tuple[Version, list[bytes]]  # with the names of its missing pages
+
+
+@dataclass
+class _Search:
+    """What one round has found so far."""
+
+    may_give_up: bool
+    fetched: int = 0
+    missing: int = 0
+    lost: list[Version] = field(default_factory=list)
+    absent: set[str] = field(default_factory=set)
 
 
 @dataclass
@@ -31,6 +51,14 @@ class PageRecovery:
     catalog: Catalog
     provider: RpcTicketProvider
     _not_before: float = 0.0
+    _received_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self._commits = Batcher[dict[bytes, bytes], None](
+            lambda found: self.catalog.change(
+                holdings.put_pages, {name: page for pages in found for name, page in pages.items()}
+            )
+        )
 
     async def tick(self, now: float, *, may_give_up: bool = True) -> None:
         """One look through all versions, when one is due; `now` in monotonic seconds. `may_give_up` is False while the
@@ -38,28 +66,47 @@ class PageRecovery:
         if now < self._not_before or not (requests := missing_pages.pages_wanted(self.catalog.reader)):
             return
         self._not_before = now + PAUSE_SECONDS
-        missing = fetched = 0
-        lost: list[tuple[bytes, bytes]] = []
-        after = (b"", b"")
-        absent: set[str] = set()
+        search = _Search(may_give_up)
+        async for versions in self._incomplete_versions():
+            fetch = partial(self._complete, search)
+            await fetch_each(versions, fetch, lambda: self._received_bytes, self.catalog.clock)
+        self._not_before = now + max(PAUSE_SECONDS, search.missing / RETRIES_PER_SECOND)
+        if search.lost:  # its bytes may lie here, and it is not known which they are
+            await self.catalog.change(holdings.lose, search.lost)
+        if not search.missing:
+            await self.catalog.change(missing_pages.end_search, requests)
+        elif search.fetched:  # the repair of these must not wait for an absent holder of others
+            await self.catalog.change(missing_pages.want_pages)
+        self.catalog.observer.info(
+            "waking.pages", fetched=search.fetched, missing=search.missing, lost=len(search.lost)
+        )
+
+    async def _incomplete_versions(self) -> AsyncIterator[list[tuple[_Wanted, int]]]:
+        """In portions; each with the size of its pages, roughly."""
+        reader, after = self.catalog.reader, (b"", b"")
+        found: list[tuple[_Wanted, int]] = []
         while versions := versions_needing_pages(self.catalog.writer, after, VERSIONS_PER_SLICE):
             after = versions[-1]
             for version in versions:
-                names = missing_pages.missing_pages(self.catalog.reader, *version)
-                found = [await self.fetch(*version, some, absent) for some in by_count(names, PAGES_PER_CALL)]
-                fetched += sum(answer is True for answer in found)
-                if False in found and may_give_up:
-                    lost.append(version)
-                elif not all(found):
-                    missing += 1
-            if len(versions) == VERSIONS_PER_SLICE:
-                await asyncio.sleep(0)  # nothing above waits when the pages are here, or their holders absent
-        self._not_before = now + max(PAUSE_SECONDS, missing / RETRIES_PER_SECOND)
-        if lost:  # its bytes may lie here, and it is not known which they are
-            await self.catalog.change(holdings.lose, lost)
-        if not missing:
-            await self.catalog.change(missing_pages.end_search, requests)
-        self.catalog.observer.info("waking.pages", fetched=fetched, missing=missing, lost=len(lost))
+                if names := missing_pages.missing_pages(reader, *version):
+                    layout = reader.layout(*version)
+                    chunks = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
+                    found.append(((version, names), chunks * LISTED_CHUNK_BYTES))
+            if len(found) >= VERSIONS_PER_PORTION:
+                yield found
+                found = []
+            elif len(versions) == VERSIONS_PER_SLICE:
+                await asyncio.sleep(0)
+        yield found
+
+    async def _complete(self, search: _Search, wanted: _Wanted) -> None:
+        version, names = wanted
+        found = [await self.fetch(*version, some, search.absent) for some in by_count(names, PAGES_PER_CALL)]
+        search.fetched += found.count(True)
+        if False in found and search.may_give_up:
+            search.lost.append(version)
+        elif not all(found):
+            search.missing += 1
 
     async def fetch(
         self, store_id: bytes, version_id: bytes, names: list[bytes], absent: set[str] | None = None
@@ -80,13 +127,15 @@ class PageRecovery:
             try:
                 pages = await self.provider.fetch_pages(other, store_id, version_id, names)
             except CollectiveError as error:
-                self.catalog.observer.warning("waking.pages_failed", holder=other, reason=error.message)
+                if other not in absent:
+                    self.catalog.observer.warning("waking.pages_failed", holder=other, reason=error.message)
                 if isinstance(error, Unreachable):
                     reached = False
                     absent.add(other)
                 continue
             if [page_name(page) for page in pages] == names:
-                await self.catalog.change(holdings.put_pages, dict(zip(names, pages, strict=True)))
+                self._received_bytes += sum(map(len, pages))
+                await self._commits.submit(dict(zip(names, pages, strict=True)))
                 return True
         store = reader.store(store_id)
         old = reader.find_store(store.adopts)

@@ -49,7 +49,7 @@ class _Comparison:
     listing: ChunkIndex | None = None  # of all nodes, during a round
     checked: Counter[bytes] = field(default_factory=Counter)  # placed versions that were compared, by DataStore
     is_complete: bool = False  # a round came to its end
-    lacked_lists: bool = False  # of versions that counted as whole for want of them
+    pages_wanted: int = 0  # the catalogue's count when a version first counted as whole for want of its pages; else 0
 
 
 @dataclass
@@ -116,7 +116,7 @@ class LossDetector:
 
     def _was_compared(self) -> bool:
         last = self._comparison
-        return last.is_complete and not last.lacked_lists and last.chains == chains(self.catalog.writer)
+        return last.is_complete and not last.pages_wanted and last.chains == chains(self.catalog.writer)
 
     def unchecked(self) -> dict[bytes, int]:
         """DataStore -> how many versions count as held here and were not compared yet; {} once all were."""
@@ -163,6 +163,7 @@ class LossDetector:
         versions = await asyncio.to_thread(holdings.versions_stated_here, writer, current.after, COMPARED_AT_ONCE)
         found = await asyncio.to_thread(lambda: [*self._layouts(versions)])
         layouts = {version: layout for version, layout, _ in found}
+        pages_wanted = missing_pages.pages_wanted(reader) or 1  # or what the request below makes it
         absent, without_list = await asyncio.to_thread(unlisted_chunks, reader, layouts, current.listing)
         # asked again: they may have arrived after the listing
         wanted = distinct(chunk for chunks in absent.values() for chunk in chunks)
@@ -173,7 +174,8 @@ class LossDetector:
         if wants_lists and not missing_pages.pages_wanted(reader):
             await self.catalog.change(missing_pages.want_pages)
         await self._lose(lost)
-        current.lacked_lists |= bool(without_list)
+        if without_list and not current.pages_wanted:
+            current.pages_wanted = pages_wanted
         whole = set(versions) - without_list - set(lost)
         current.checked.update(version[0] for version, _, is_placed in found if is_placed and version in whole)
         current.after = versions[-1] if versions else (b"", b"")
@@ -205,7 +207,7 @@ class LossDetector:
         """Begin the comparison anew when a feed was set back, or when missing pages, this home's own statements or a
         DataStore with versions have arrived. A new member or an empty DataStore adds nothing to compare."""
         current, epochs = self._comparison, chains(self.catalog.writer)
-        if current.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader):
+        if current.pages_wanted and current.pages_wanted != missing_pages.pages_wanted(self.catalog.reader):
             self.compare_soon()
         elif changed := {feed_id for _, feed_id, *_ in epochs ^ current.chains}:
             known = {feed_id for _, feed_id, *_ in current.chains}
