@@ -50,7 +50,7 @@ from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
-from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.transfer.replicas.receiver import ReplicaReceiver
@@ -821,12 +821,38 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
         await anext(world.maker().remote.bring(film, pages, chunks_of_pages(pages), store))
     recipient = AsyncMock(send=store, present=AsyncMock(return_value=set()))
     monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", Mock(return_value=recipient))
-    forwarded = film, pages, chunks_of_pages(pages), control_pb2.OfferCopyReply()
+    forwarded = [Forwarded(film, pages, chunks_of_pages(pages))], control_pb2.OfferCopyReply()
     with pytest.raises(Unreachable, match=r"^node-01"):
         await anext(world.maker().remote.send(*forwarded))
     monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("bob is away")))
     with pytest.raises(NotFound, match="bob is away"):
         await anext(world.maker().remote.send(*forwarded))
+
+
+@pytest.mark.parametrize(("bytes_per_second", "group_files"), [(10**7, 32), (30_000, 13)])
+async def test_small_files_are_forwarded_in_groups_over_one_connection(
+    world: World, monkeypatch: pytest.MonkeyPatch, bytes_per_second: int, group_files: int
+) -> None:
+    """Without those that the host has, and each content once."""
+    ids, remote = [bytes([number]) * 32 for number in range(70)], world.maker().remote
+    files = [Forwarded((b"store", id_), [], [(id_, 20_000)]) for id_ in [*ids, ids[-1]]]
+    running, at_once = set(), []
+
+    async def bring(version, pages, chunks, store):
+        running.add(version)
+        await asyncio.sleep(0)
+        at_once.append(len(running))
+        world.federation.clock.advance(20_000 / bytes_per_second)
+        await store(chunks[0][0], b"")
+        running.remove(version)
+        yield 20_000
+
+    remote.bring = bring
+    connect = Mock(return_value=AsyncMock(present=AsyncMock(return_value={ids[0]})))
+    monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", connect)
+    assert sum([size async for size in remote.send(files, control_pb2.OfferCopyReply())]) == 69 * 20_000
+    assert [call.args[0] for call in connect.return_value.send.await_args_list] == ids[1:]
+    assert (connect.call_count, max(at_once)) == (1, group_files)
 
 
 async def test_a_host_that_is_back_gets_its_copies_at_once(world: World) -> None:

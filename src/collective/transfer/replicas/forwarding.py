@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,14 +23,16 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, by_size
 from collective.core.tasks import run_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
+from collective.transfer.content.fetch_window import MOST_FILES
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import bundles
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.nodes.chunk_lists import distinct
 from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
@@ -38,6 +40,7 @@ from collective.wire import control_pb2, lane_pb2
 
 FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
 READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
+LEAST_GROUP_BYTES = FIRST_SEGMENTS * ENCRYPTED_SEGMENT_BYTES  # of small files that are forwarded together
 MOST_GROWTH = 8  # from one read to the next: a short one may pass in a burst
 HOLDERS_AT_ONCE = 4  # leaves a film that is watched meanwhile a fifth of the downlink
 LARGE_BYTES = MIB  # from here on a chunk shows the rate of a line, and is striped
@@ -48,6 +51,17 @@ SPEED_KEPT_SECONDS = 120.0  # then a holder that was slow or failed is asked aga
 
 class _NoHolder(Unreachable):
     """None gave a chunk."""
+
+
+class Forwarded(NamedTuple):
+    """Chunks (id, encrypted size) of a version that are sent on, and its public pages."""
+
+    version: Version
+    pages: Sequence[bytes]
+    chunks: Sequence[tuple[bytes, int]]
+
+    def size_bytes(self) -> int:
+        return sum(size for _, size in self.chunks)
 
 
 class _Line(NamedTuple):
@@ -191,32 +205,38 @@ class RemoteCopies:
         is_expected = is_placed and not is_missing_here(self.catalog.writer, version)
         return not is_expected and bool({*self.holders(version)} - {member})
 
-    async def send(
-        self,
-        version: Version,
-        pages: Sequence[bytes],
-        chunks: Sequence[tuple[bytes, int]],
-        offer: control_pb2.OfferCopyReply,
-    ) -> AsyncIterator[int]:
-        """Bring chunks to the node that a member named for them; yields the size of each that is there.
+    async def send(self, files: Sequence[Forwarded], offer: control_pb2.OfferCopyReply) -> AsyncIterator[int]:
+        """Bring chunks to the node that a member named for them, over one connection; yields how many bytes are there,
+        each time more are. Small files go together, as many as take `READ_SECONDS`.
 
-        The caller may renew the ticket in `offer` between two chunks. Raises: Unreachable (that node), NotFound
+        The caller may renew the ticket in `offer` at each yield. Raises: Unreachable (that node), NotFound
         (no holder gives a chunk), Full and others.
         """
-        client, ticket = self._client(offer), offer.signed_ticket
+        client, ticket, now = self._client(offer), offer.signed_ticket, self.catalog.clock.monotonic
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
             nonlocal client, ticket
             if ticket != offer.signed_ticket:
-                await client.aclose()
-                client, ticket = self._client(offer), offer.signed_ticket
+                old, client, ticket = client, self._client(offer), offer.signed_ticket
+                await old.aclose()
             await client.send(id_, encrypted)
 
+        async def bring_whole(file: Forwarded) -> int:
+            return sum([size_bytes async for size_bytes in self.bring(*file, store)])
+
         try:
-            there = await client.present(chunks)
-            missing = [chunk for chunk in chunks if chunk[0] not in there]
-            async for size_bytes in self.bring(version, pages, missing, store):
-                yield size_bytes
+            there = await client.present(distinct(chunk for file in files for chunk in file.chunks))
+            left, speed = list(_without(files, there)), 0.0
+            while left:
+                most_bytes = min(max(LEAST_GROUP_BYTES, int(speed * READ_SECONDS)), MAX_ENCRYPTED_CHUNK_BYTES)
+                group, began = next(by_size(left, Forwarded.size_bytes, most_bytes, MOST_FILES)), now()
+                del left[: len(group)]
+                if len(group) > 1:
+                    yield sum(await run_all(map(bring_whole, group)))
+                else:
+                    async for size_bytes in self.bring(*group[0], store):
+                        yield size_bytes
+                speed = sum(file.size_bytes() for file in group) / max(now() - began, 1e-6)
         except _NoHolder as error:  # about this version: the member may take others
             raise NotFound(error.message) from error
         finally:
@@ -257,3 +277,12 @@ class RemoteCopies:
             return connection
 
         return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
+
+
+def _without(files: Sequence[Forwarded], there: Set[bytes]) -> Iterator[Forwarded]:
+    """The files with only those chunks that are neither there nor in an earlier file."""
+    seen = set(there)
+    for file in files:
+        if chunks := [chunk for chunk in file.chunks if chunk[0] not in seen]:
+            seen.update(id_ for id_, _ in chunks)
+            yield file._replace(chunks=chunks)

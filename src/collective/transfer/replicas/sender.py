@@ -40,7 +40,7 @@ from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
-from collective.transfer.replicas.forwarding import RemoteCopies
+from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
@@ -570,12 +570,15 @@ class _Push:
                 if some_were_there and left and not has_asked:
                     has_asked = True
                     yield sum(map(left.pop, await self.sender.remote.arrived(self.offer, [*left.items()])))
-        for copy in self.copies:
-            if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in self.holding]:
-                version = copy.missing.store_id, copy.missing.version_id
-                with self.sender.pacer.share():
-                    async for size_bytes in self.sender.remote.send(version, copy.pages, others, self.offer):
-                        yield size_bytes
+        elsewhere = [
+            Forwarded((copy.missing.store_id, copy.missing.version_id), copy.pages, chunks)
+            for copy in self.copies
+            if (chunks := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in self.holding])
+        ]
+        if elsewhere:
+            with self.sender.pacer.share():
+                async for size_bytes in self.sender.remote.send(elsewhere, self.offer):
+                    yield size_bytes
 
     async def _push_some(self, node: NodeRecord, sizes: dict[bytes, int]) -> tuple[list[bytes], bool]:
         """Have a node send as many of the first chunks as the line carries in one call; their ids, and whether the
