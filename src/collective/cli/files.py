@@ -169,6 +169,11 @@ def _rate(result: PutResult | GetResult) -> float:
     return result.bytes / result.seconds / 1e6 if result.seconds else 0.0
 
 
+def _rate_text(result: PutResult | GetResult) -> str:
+    rate = _rate(result)
+    return f"{rate:.{0 if rate >= 10 else 2}f} MB/s"
+
+
 def _speed(result: PutResult | GetResult) -> dict[str, float]:
     return {"seconds": round(result.seconds, 3), "mb_per_s": round(_rate(result), 1)}
 
@@ -194,7 +199,7 @@ def _put_document(results: Sequence[PutResult]) -> dict[str, object]:
 def _print_put(result: PutResult) -> None:
     say(
         f"Stored {format_count(result.files, 'file')}, {format_size(result.bytes)} at"
-        f" {_rate(result):.0f} MB/s; level {result.level}"
+        f" {_rate_text(result)}; level {result.level}"
         + (f", held by {', '.join(result.holders)}" if result.holders else "")
     )
     if (waited_seconds := result.level_seconds - result.seconds) >= NOTABLE_WAIT_SECONDS:
@@ -265,7 +270,7 @@ def _print_get(result: GetResult, destination: Path, gap: Unreachable | None) ->
         return
     served = ", ".join(f"{member} {format_size(count)}" for member, count in sorted(result.served_by.items()))
     say(
-        f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {_rate(result):.0f} MB/s"
+        f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {_rate_text(result)}"
         + (f" from {served}" if served else "")
     )
     if result.resumed_bytes:
