@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from support.clocks import ManualClock
 from support.memory import tmp_path as tmp_path
-from support.nodes import CHUNK, CLOCK, Parts, World
+from support.nodes import CHUNK, CLOCK, Parts, World, copy
 
 from collective.chunks import DiskReader
 from collective.core.errors import Corrupt, NotFound, Refused, Unreachable
@@ -352,9 +352,34 @@ async def test_a_command_waits_for_a_busy_disk(world: World, monkeypatch: pytest
     node.answer_with({lane_pb2.LANE_OPEN_READ: read})
     monkeypatch.setattr("collective.transfer.content.download.CALL_TIMEOUT_SECONDS", 0.01)
     fetcher = world.fetcher()
-    fetcher.waits_for_busy_disks = is_command
+    fetcher.is_patient = is_command
     with nullcontext() if is_command else pytest.raises(Unreachable):
         assert await world.read_all(fetcher) == content
+    await fetcher.close()
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_command_asks_a_second_holder_of_a_small_file_only_if_the_first_is_late(
+    world: World, is_silent: bool
+) -> None:
+    alice, bob, content = await world.node("alice"), await world.node("bob"), os.urandom(20_000)
+    await world.put(alice, content)
+    await copy(world, alice, bob)
+    asked, (id_, size_bytes), open_bare = [], alice.store.chunk_after(b""), world.open
+
+    async def open_version(holder: str, *version: bytes, with_content: bool) -> Any:
+        asked.append(holder)
+        opened = await open_bare(holder, *version)
+        if with_content:
+            opened.hashes = alice.store.read_hashes(id_)
+            opened.sealed = bytes(alice.store.read_segments(id_, 0, 1, memoryview(bytearray(size_bytes))))
+        return opened
+
+    world.open, world.silent = open_version, {"alice"} if is_silent else set()
+    fetcher = world.fetcher()
+    fetcher.is_patient = True
+    assert await world.read_all(fetcher) == content
+    assert asked == [alice.domain, bob.domain][: 1 + is_silent]
     await fetcher.close()
 
 
@@ -370,7 +395,7 @@ async def test_files_from_another_disk_do_not_renew_the_wait_for_a_hung_one(
 
     node.answer_with({lane_pb2.LANE_OPEN_READ: read})
     fetcher = world.fetcher()
-    fetcher.waits_for_busy_disks = True
+    fetcher.is_patient = True
     with monkeypatch.context() as patch:
         patch.setattr("collective.transfer.content.download.CALL_TIMEOUT_SECONDS", 0.01)
         patch.setattr("collective.transfer.content.download.BUSY_DISK_SECONDS", 0.05)

@@ -88,7 +88,7 @@ async def get_path(
     began = clock.monotonic()
     async with open_read_side(home, clock) as side:
         side.fetcher.catch_up_seconds = CATCH_UP_SECONDS
-        side.fetcher.waits_for_busy_disks = True
+        side.fetcher.is_patient = True
         is_returning_home = is_returning(home.database)
         tree: FileTree = side.reader.tree if at_ns is None else PastTree(side.reader, at_ns)
         node = tree.resolve(path, owner or None)

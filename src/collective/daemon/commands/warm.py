@@ -50,7 +50,7 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
         open_disk_cache(home, side.reader, folder, limit_bytes, clock, SILENT, keeps=True) as cache,
     ):
         side.fetcher.cache = cache
-        side.fetcher.waits_for_busy_disks = True
+        side.fetcher.is_patient = True
         wanted = Spool(home.path, _contents(side, path, owner, result))
         needed = sum(content.size_bytes for _, content in wanted)
         if needed > (most_bytes := limit_bytes - limit_bytes // KEPT_PART):

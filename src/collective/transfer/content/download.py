@@ -85,7 +85,7 @@ class Fetcher:
     on_read: Callable[[bytes], None] = lambda version_id: None  # called whenever a good part of one was read
     cache: DiskCache | None = None
     catch_up_seconds: float = 0.0  # how long `wait_for_holder` goes on, for all versions together
-    waits_for_busy_disks: bool = False  # for commands, which do not repeat a read as mounts do
+    is_patient: bool = False  # for commands: no player waits, and they do not repeat a read as mounts do
 
     def __post_init__(self) -> None:
         self.tracker = HolderTracker(self.provider, self.connections, self.own_domain, self.clock, self.observer)
@@ -135,7 +135,7 @@ class Fetcher:
     def read_timeout_seconds(self, domain: str) -> float:
         """Short after a long one has expired, or a hung disk would cost minutes for each file. A node of this
         machine is not waited for: its disk is read instead."""
-        if not self.waits_for_busy_disks or (domain == self.own_domain and self.disks and self.disks.folders()):
+        if not self.is_patient or (domain == self.own_domain and self.disks and self.disks.folders()):
             return CALL_TIMEOUT_SECONDS
         return CALL_TIMEOUT_SECONDS if self.clock.monotonic() < self.hung_until.get(domain, 0.0) else BUSY_DISK_SECONDS
 
@@ -214,7 +214,12 @@ class VersionSource:
         if len(holders) == 1:
             await best
             return
-        tasks = [*map(self._tracker.ask_in_background, (best, self._get_ready(holders[1], with_content=False)))]
+        tasks = [self._tracker.ask_in_background(best)]
+        if self._fetcher.is_patient and self.layout.size_bytes <= SEGMENT_BYTES:
+            await asyncio.wait(tasks, timeout=holders[0].patience_seconds)
+            if self.at_hand_bytes:
+                return  # all of it came with the ticket, and a second one would cost as much again
+        tasks.append(self._tracker.ask_in_background(self._get_ready(holders[1], with_content=False)))
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
         seconds = HEDGE_MOST_SECONDS if holders[2:] else None
         await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
