@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.clocks import ManualClock
 from support.nodes import CHUNK, CLOCK, Parts, World
 
 from collective.chunks import HASH_BYTES
@@ -146,6 +147,44 @@ async def test_a_disk_that_hangs_is_not_asked_with_every_file(tmp_path: Path, mo
     await cache.pages(b"of no holder", is_last=True)
     cache.close()
     assert sorted(asked) == [b"first", b"of no holder"]
+
+
+async def test_a_stall_of_the_process_is_not_taken_for_a_slow_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a loaded machine the reading thread stands still together with the event loop."""
+    loop, goes_on, cache = asyncio.get_running_loop(), threading.Event(), open_cache(tmp_path)
+    monkeypatch.setattr(ReadCache, "load_pages", lambda *asked: goes_on.wait(10) and (b"public", b"keys"))
+    monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 3.0)
+
+    def stall() -> None:
+        monkeypatch.setattr(loop, "time", lambda: time.monotonic() + 4.0)
+        loop.call_later(0.02, goes_on.set)
+
+    loop.call_soon(stall)
+    assert await cache.pages(b"name")
+    cache.close()
+
+
+@pytest.mark.parametrize(("late_seconds", "pause_seconds"), [(0.1, 0.4), (7.0, 3.0)])
+async def test_a_disk_is_left_alone_in_proportion_to_its_delay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late_seconds: float, pause_seconds: float
+) -> None:
+    clock, goes_on = ManualClock(), threading.Event()
+    monkeypatch.setattr(ReadCache, "load_pages", lambda *asked: goes_on.wait(10) and (b"public", b"keys"))
+    monkeypatch.setattr(disk_cache, "READERS", 1)  # so reads end in order
+    monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 0.01)
+    cache = DiskCache(ReadCache(tmp_path, clock.wall), CacheRoom(tmp_path, MIB), clock, SILENT)
+    assert not await cache.pages(b"name")
+    monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 10.0)
+    clock.advance(late_seconds)
+    goes_on.set()
+    await cache.pages(b"name", is_last=True)
+    clock.advance(0.9 * pause_seconds)
+    assert not await cache.pages(b"name")
+    clock.advance(0.2 * pause_seconds)
+    assert await cache.pages(b"name")
+    cache.close()
 
 
 async def test_a_read_that_was_given_up_writes_nothing_afterwards(

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from collective.chunks.cache_room import CacheRoom
 from collective.chunks.read_cache import CachedRun, ReadCache, open_found
@@ -25,7 +26,9 @@ from collective.core.sizes import MIB
 from collective.core.tasks import finish
 
 PATIENCE_SECONDS = 0.3
-BACK_OFF_SECONDS = 10.0
+PATIENCE_STEPS = 6  # a stall of this process uses up one step, however long it is
+BACK_OFF_FACTOR = 5  # the cache is left alone for so many times as long as a read was overdue …
+BACK_OFF_SECONDS = 10.0  # … and at most so long
 QUEUE_BYTES = 32 * MIB
 READERS = 4
 ROOM_SECONDS = 60.0  # how often it is looked whether others filled the disk
@@ -89,10 +92,9 @@ class DiskCache:
         reading = asyncio.get_running_loop().run_in_executor(self._readers, read)
         reading.add_done_callback(lambda _: self._memory.give_back(buffer))
         try:
-            done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
-            if not done:
+            if not await _ends_in_time(reading, is_last=is_last):
                 if claim.acquire(blocking=False):
-                    self._back_off()
+                    self._back_off(reading)
                     return 0
                 await asyncio.wait([reading])
             found = reading.result()
@@ -121,9 +123,8 @@ class DiskCache:
         if self._is_closed or (self._clock.monotonic() < self._not_before and not is_last):
             return None
         reading = asyncio.get_running_loop().run_in_executor(self._readers, self._files.load_pages, name)
-        done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
-        if not done:
-            self._back_off()
+        if not await _ends_in_time(reading, is_last=is_last):
+            self._back_off(reading)
             return None
         if (found := reading.result()) is None:
             self._names.discard(name)
@@ -131,8 +132,14 @@ class DiskCache:
             self._names.add(name)
         return found
 
-    def _back_off(self) -> None:
-        self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
+    def _back_off(self, overdue: asyncio.Future[Any]) -> None:
+        began = self._clock.monotonic()
+
+        def shorten(_: object) -> None:
+            self._not_before = began + min(BACK_OFF_FACTOR * (self._clock.monotonic() - began), BACK_OFF_SECONDS)
+
+        self._not_before = began + BACK_OFF_SECONDS
+        overdue.add_done_callback(shorten)
         self._observer.warning("cache.slow", folder=str(self._files.folder))
 
     def forget_pages(self, name: bytes) -> None:
@@ -201,3 +208,11 @@ class DiskCache:
             self._is_failing = error is not None
 
         writing.add_done_callback(ended)
+
+
+async def _ends_in_time(reading: asyncio.Future[Any], *, is_last: bool) -> bool:
+    for _ in range(PATIENCE_STEPS):
+        await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS / PATIENCE_STEPS)
+        if reading.done():
+            return True
+    return False
