@@ -7,6 +7,7 @@ at least as old as the note. Running time that a crash loses makes contents youn
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from itertools import accumulate
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -15,6 +16,7 @@ from collective.catalog.queries.earlier_contents import earlier_contents
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 
 DAY_SECONDS = 86_400
+_ABSENT = "absent_node "  # in `meta`, before an address
 
 
 def running_seconds(writer: FeedWriter) -> int:
@@ -57,3 +59,18 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int, int]]:
         for (_, noted), size_bytes in zip(notes, sizes, strict=True)
         if size_bytes
     ]
+
+
+def note_absent_nodes(writer: FeedWriter, addresses: Iterable[str]) -> None:
+    """Record since when these nodes of this home are absent, and that all others are not."""
+    with writer.database.change():
+        now, before = running_seconds(writer), absent_seconds(writer)
+        writer.database.execute("DELETE FROM meta WHERE key GLOB ?", f"{_ABSENT}*")
+        for address in addresses:
+            writer.database.set_meta(_ABSENT + address, now - before.get(address, 0))
+
+
+def absent_seconds(writer: FeedWriter) -> dict[str, int]:
+    """By address: how long this home has run without each node of `note_absent_nodes`."""
+    rows = writer.database.rows("SELECT key, value FROM meta WHERE key GLOB ?", f"{_ABSENT}*")
+    return {key.removeprefix(_ABSENT): running_seconds(writer) - since for key, since in rows}

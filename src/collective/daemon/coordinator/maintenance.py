@@ -18,13 +18,16 @@ from collective.catalog.hosted import hosted_here, room_to_state
 from collective.catalog.key_backups import key_backup
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
+from collective.catalog.retention.running_time import absent_seconds, note_absent_nodes
 from collective.core.backoff import Backoff
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.background import at_changes, guarded
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home import Home
+from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
+from collective.transfer.nodes.absent_nodes import unregistered_nodes
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -70,7 +73,6 @@ class Maintenance:
 
     async def run(self) -> None:
         """Rounds after changes, and now and then. Ends by cancellation."""
-        started = self._now()
         compare = partial(compare_heads, self._catalog.writer, self._nodes, self._catalog.observer, self._catalog.write)
         status_due, known_nodes, sent_untrusted = 0.0, 0, self._nodes.untrusted
 
@@ -80,10 +82,9 @@ class Maintenance:
             if now >= status_due or len(self._nodes.all()) != known_nodes or is_news:
                 sent_untrusted = self._nodes.untrusted
                 status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
-                keeps_absent = now - started < FORGET_NODES_SECONDS
                 await self._guarded("nodes", self._nodes.refresh())
                 await self._guarded("heads", compare())
-                await self._guarded("card", self._update_member_record(keeps_absent))
+                await self._guarded("card", self._update_member_record())
                 await self._guarded("keys", self._update_keys())
             await self._guarded("tend", self._tend())
             if self._is_recovering and not self._catalog.writer.own_feed_is_unverified():
@@ -154,22 +155,18 @@ class Maintenance:
         if self._is_recovering and not responses.is_replaced and writer.own_feed_is_unverified():
             responses.is_replaced = is_recovered_elsewhere(writer.reader, home.identity, home.lost_machine_keys())
 
-    async def _update_member_record(self, keeps_absent: bool = True) -> None:
+    async def _update_member_record(self) -> None:
         """State in the member feed which machines this home has and where it can be reached, when that changed.
 
-        Separate nodes that have not registered since the start stay on the member record while `keeps_absent`: a
-        coordinator that was just started does not know them yet, and looks for the heads that they keep at the
-        addresses on the member record.
-
-        While none of them has had room for a minute, since their disks are missing or full, others may use nothing: new
+        While no node has had room for a minute, since their disks are missing or full, others may use nothing: new
         copies then go elsewhere.
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
+        forgotten = await self._long_absent_nodes()
         published, nodes = self._catalog.reader.own_member_record(), self._nodes.descriptions()
-        if keeps_absent:
-            known = {node.address for node in nodes} | self._nodes.withdrawn
-            nodes += [copy(node) for node in published.nodes if node.address not in known]
+        known = {node.address for node in nodes} | self._nodes.withdrawn | forgotten
+        nodes += [copy(node) for node in published.nodes if node.address not in known]
         self._mark_silent(nodes, published)
         settings = self._context.settings
         offered = settings.storage_bytes or sum(node.capacity_bytes for node in nodes)
@@ -194,6 +191,19 @@ class Maintenance:
             return
         await self._catalog.write(lambda: self._catalog.writer.publish(record))
         self._catalog.notifier.notify()
+
+    async def _long_absent_nodes(self) -> set[str]:
+        """Nodes that have not registered for a day of running, over all restarts, unless they may be off at times.
+
+        The others stay on the member record: a coordinator that was just started does not know them yet, and looks for
+        the heads that they keep at the addresses on the record.
+        """
+        own, writer = self._context.own, self._catalog.writer
+        sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
+        absent = unregistered_nodes(self._catalog.reader, self._nodes) - sleepers
+        if absent != absent_seconds(writer).keys():
+            await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
+        return absent & {name for name, seconds in absent_seconds(writer).items() if seconds >= FORGET_NODES_SECONDS}
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Say which nodes give no chunks: other homes learn from nothing else that their copies cannot be read."""

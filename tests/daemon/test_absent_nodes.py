@@ -1,0 +1,45 @@
+"""How long a home waits for a node that its member record names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from support.clocks import ManualClock
+from support.memory import tmp_path as tmp_path
+
+from collective.catalog.retention.running_time import note_running
+from collective.core.observe import SILENT
+from collective.daemon.coordinator.context import open_context
+from collective.daemon.coordinator.maintenance import Maintenance
+from collective.daemon.coordinator.wiring import CoordinatorServices
+from collective.daemon.founding import Reachability, found_home
+from collective.daemon.home import Home
+from collective.transfer.nodes.absent_nodes import nodes_on_record
+from collective.wire import control_pb2
+
+NODE = "node-02@alice.media.collective"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("may_be_off", [False, True])
+async def test_a_home_that_is_off_every_night_stops_waiting_for_a_dead_node(tmp_path: Path, may_be_off: bool) -> None:
+    """The day of running begins anew whenever the node has registered."""
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    if may_be_off:
+        home.config_path.write_text('{"alerts": {"not_always_on": ["node-02"]}}')
+    on_record = []
+    for registers in (True, False, True, False, False):
+        with home.locked():
+            parts = CoordinatorServices(context := open_context(home, clock, SILENT))
+            maintenance = Maintenance(context, Mock(), AsyncMock())
+            await maintenance.begin()
+            if registers:
+                context.nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
+            note_running(context.catalog.writer, 16 * 3600)
+            await maintenance._update_member_record()
+            on_record.append(NODE in nodes_on_record(context.catalog.reader))
+            await parts.close()
+    assert on_record == [True, True, True, True, may_be_off]
