@@ -15,7 +15,7 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
-from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.wire import control_pb2, lane_pb2
@@ -36,6 +36,7 @@ class Disk:
         self.chunks: dict[bytes, int] = {}  # id -> encrypted size
         self.freed = 0
         self.client = self
+        self.embedded = EmbeddedNode()
         status = lane_pb2.NodeStatusReply(free_bytes=1 << 40, capacity_bytes=1 << 40)
         name: Any = "node-01"
         self._record = NodeRecord(name, 1 << 40, {}, [], [], status=status)

@@ -18,6 +18,7 @@ from collective.catalog.holdings import versions_with_chunks
 from collective.catalog.hosted import hosted_here
 from collective.catalog.recovery import return_entries
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.cli.report_text import returning_lines
 from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
 from collective.health.finding import Finding
@@ -270,3 +271,31 @@ async def test_chunks_that_another_owner_names_stay_until_it_releases_them(world
     world.append(world.alice, releases=[feed_pb2.Release(version_id=hers.version_id)])
     await world.days_pass(2)
     assert not world.disk.chunks
+
+
+async def test_status_names_a_dead_node_and_its_remedy_until_that_is_applied(world: World) -> None:
+    """No round has counted what could come back, and the next one is minutes away."""
+    space = ReturningSpace(world.bob, world.deletion)
+
+    def lines() -> list[str]:
+        return list(returning_lines(space.document()))
+
+    key = world.bob.reader.own_member_record().wrapping_key
+    world.bob.writer.publish(feed_pb2.Card(wrapping_key=key, nodes=[{"address": "node-02@bob.media.collective"}]))
+    with pytest.raises(Conflict) as stopped:
+        await world.deletion.sweep()
+    world.deletion.pause(stopped.value, 0.0)
+    (line,) = lines()
+    assert line.endswith("collective enroll revoke node-02")
+    world.bob.writer.publish(feed_pb2.Card(wrapping_key=key))
+    assert not lines()
+    world.deletion.pause(Conflict("something changed"), 0.0)
+    assert "something changed" in lines()[0]
+
+
+def test_the_remedy_for_a_lost_list_says_how_to_unlock_an_append_only_datastore(world: World) -> None:
+    world.deletion.lost_lists = [(world.store_of(world.bob), world.file(world.bob, world.chunk()).version_id)]
+    assert "append-only" not in world.findings()[0].mend
+    request = control_pb2.CreateDataStoreRequest(path=b"/bob", limits={"append_only": True})
+    datastores.configure_datastore(world.bob.writer, request)
+    assert "collective datastore set /bob --no-append-only" in world.findings()[0].mend

@@ -40,6 +40,7 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
             findings.insert(0, stopped)
         document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
         document["notes"] = [one for one in document["notes"] if one["kind"] != "no-storage"]
+        document["returning_space"]["waits_for"] = []
         for store in document["datastores"]:
             if store["survives"].startswith("any"):  # only a running coordinator knows which homes have left
                 store["survives"] = ""
@@ -123,7 +124,7 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
 
 
 def returning_lines(space: dict[str, Any] | None) -> Iterator[str]:
-    """When removed and overwritten files give their space back; nothing when there are none."""
+    """When removed and overwritten files give their space back, and what holds that up."""
     if not space:
         return  # no coordinator runs, or one of an older version
     if space["leaving_bytes"]:
@@ -134,8 +135,8 @@ def returning_lines(space: dict[str, Any] | None) -> Iterator[str]:
         total, first = sum(ending["size_bytes"] for ending in space["endings"]), space["endings"][0]
         yield f"  space  {format_size(total)} are kept of removed and overwritten files"
         yield f"    {format_size(first['size_bytes'])} of {first['datastore']} end {_in(first['running_seconds'])}"
-    if (space["leaving_bytes"] or space["endings"]) and space["waits_for"]:
-        yield f"  space  nothing comes back before this is over: {'; '.join(space['waits_for'])}"
+    for reason in space["waits_for"]:  # also without figures: only a round of deletion finds what could come back
+        yield f"  space  nothing comes back because {reason}"
 
 
 def _in(seconds: float) -> str:

@@ -46,7 +46,7 @@ class ReturningSpace:
         `leaving_bytes`: unneeded chunks on this home's nodes; the first go in `leaving_seconds`, unless `waits_for`
         says what holds that up. `postponed_bytes` stay although the rest goes.
         """
-        return self._look()[0]
+        return {**self._look()[0], "waits_for": self.deletion.held_up_by()}
 
     def _look(self) -> _Outlook:
         now = self.catalog.clock.monotonic()
@@ -63,12 +63,11 @@ class ReturningSpace:
             for seconds, size_bytes in endings_of(self.catalog.writer, store) if store.readable else ():
                 endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})
                 earlier[store.feed_id] += size_bytes
-        leaves, stopped_by = leaving(self.catalog.writer), self.deletion.stopped_by
+        leaves = leaving(self.catalog.writer)
         document = {
             "leaving_bytes": leaves.size_bytes,
             "leaving_seconds": leaves.running_seconds,
             "postponed_bytes": leaves.postponed_bytes,
-            "waits_for": self.deletion.waits_for() or ([stopped_by] if stopped_by else []),
             "endings": sorted(endings, key=lambda ending: ending["running_seconds"]),
         }
         return document, earlier
@@ -76,14 +75,18 @@ class ReturningSpace:
     def findings(self) -> Iterator[Finding]:
         """Own DataStores whose earlier contents take nearly as much as a quota allows beside the files; and chunks
         that are held back."""
-        files = files_without_lists(self.catalog.reader, self.deletion.lost_lists)
-        if lost := [path_text(path) for _, path in islice(files, NAMED_AT_MOST + 1)]:
+        files = list(islice(files_without_lists(self.catalog.reader, self.deletion.lost_lists), NAMED_AT_MOST + 1))
+        if lost := [path_text(path) for _, path in files]:
+            unlock = "".join(
+                f"; that needs `collective datastore set {shlex.quote(path)} --no-append-only` until it is done"
+                for path in sorted({path_text(store.path) for store, _ in files if store.limits.append_only})
+            )
             named = ", ".join(lost[:NAMED_AT_MOST]) + (", …" if lost[NAMED_AT_MOST:] else "")
             yield Finding(
                 "warning",
                 f"space of removed files does not come back while a version of these lacks its list of chunks: {named}",
                 "start all homes; if this stays, put again or remove those that cannot be read, and then for each of"
-                f" them: collective trash empty {shlex.quote(lost[0])} --versions",
+                f" them: collective trash empty {shlex.quote(lost[0])} --versions{unlock}",
                 "chunk-lists-lost",
             )
         if (held_back_bytes := self.deletion.held_back_bytes) and self.deletion.held_back_for:
@@ -93,7 +96,8 @@ class ReturningSpace:
                 f"{format_size(held_back_bytes)} that no known file needs are kept for {owners}: lists of chunks of"
                 " their files are missing here, or changes that they lost are still to be returned to them",
                 "leave both homes running; if no home has the lists, their owner has to remove the files for good."
-                " For a removed member: collective federation purge",
+                " If that home is gone for good: collective federation remove MEMBER at the home that admits members,"
+                " then here: collective federation purge MEMBER",
                 "space-held-back",
             )
         _, earlier = self._look()

@@ -17,7 +17,14 @@ def rollback_waits_for(writer: FeedWriter) -> list[str]:
     found = []
     if writer.unverified_feeds():
         found.append(f"this home's database is older than what others received: {mend(writer)}")
-    found += [f"{domain} has not answered since this home's database was set back" for domain in unanswered(writer)]
+    for domain in unanswered(writer):
+        remove = f"collective federation remove {domain}"
+        if domain not in writer.reader.active_members():  # its admission was lost
+            remove = f"collective federation bundle --member {domain.partition('.')[0]} --out FILE, then {remove}"
+        found.append(
+            f"{domain} has not answered since this home's database was set back: start that home, or if it is gone for"
+            f" good, at the home that admits members: {remove}"
+        )
     return found
 
 
@@ -25,7 +32,7 @@ def deletion_waits_for(writer: FeedWriter) -> list[str]:
     """Why nothing may be deleted from this home's nodes now, in sentences; [] when it may."""
     found = rollback_waits_for(writer)
     if writer.own_domain in owners_lacking_entries(writer):
-        found.append(f"changes of {writer.own_domain} that were taken back are still to be signed anew")
+        found.append(f"rolled back changes of {writer.own_domain} are still to be signed anew: leave it running")
     return found
 
 

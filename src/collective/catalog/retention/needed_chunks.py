@@ -155,7 +155,7 @@ def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ..
 
 def _list_is_lost() -> NotFound:
     return NotFound(
-        "of a file that was written here, or is held here, the list of chunks was lost with a database",
+        "a file was written or is held here whose list of chunks was lost with a database",
         "files that cannot be read whole are to be stored again, or removed for good: see `status`",
     )
 

@@ -68,6 +68,7 @@ class Deletion:
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
     lost_lists: list[Version] = field(default_factory=list)  # own versions that stopped or limited the last round
+    _waited_for: str = ""  # why a round last did not begin
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
@@ -188,12 +189,24 @@ class Deletion:
     # ------------------------------------------------------------ each home's half
 
     def waits_for(self) -> list[str]:
-        """Why nothing may be deleted from this home's nodes now, in sentences; [] when it may."""
+        """Why nothing may be deleted from this home's nodes now, in sentences with remedies; [] when it may."""
         found = deletion_waits_for(self.catalog.writer)
         if self.bases() is None:
-            found.append("a mount that ended, stands still or is of an older version has changes that are not sent")
-        found += [f"{address} does not answer" for address in absent_nodes(self.catalog.reader, self.nodes.all())]
+            found.append(
+                "a mount that ended, is suspended or is of an older version has changes that are not sent:"
+                " continue its process, or see what holds them up with `collective pending`"
+            )
+        for address in absent_nodes(self.catalog.reader, self.nodes.all()):
+            remedy = f"start it, or if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
+            if address == self.nodes.embedded.address:
+                remedy = "see its error in `collective status`"
+            found.append(f"{address} does not answer: {remedy}")
         return found
+
+    def held_up_by(self) -> list[str]:
+        """`waits_for`, or else what stopped the last round after it had begun."""
+        had_begun = self.stopped_by not in ("", self._waited_for)
+        return self.waits_for() or ([f"{self.stopped_by}; it is tried again within five minutes"] if had_begun else [])
 
     async def sweep(self) -> int:
         """Delete what may go from this home's nodes; the encrypted bytes that came back.
@@ -204,7 +217,8 @@ class Deletion:
         async with self._gate, self.guard.round():
             await self.nodes.refresh()
             if reasons := self.waits_for():
-                raise Conflict("; ".join(reasons), "it goes on by itself")
+                self._waited_for = "; ".join(reasons)
+                raise Conflict(self._waited_for, "it goes on by itself")
             await self._note_long_uploads()
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
             await in_slices(self.catalog.write, release_purged(self.catalog.writer, self.in_step()))
