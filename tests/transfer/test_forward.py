@@ -6,6 +6,7 @@ import asyncio
 import errno
 import sqlite3
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.writing import FOLDER, REFUSAL, SYSTEM, World, WritingMember
@@ -16,7 +17,7 @@ from collective.catalog.commit.outbox import keep_refused
 from collective.catalog.database.connection import database_error
 from collective.catalog.rights import revoke
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import Refused, Unreachable
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.health.pending_changes import ChangesReport
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.transfer.writes import commit_service, outbox_sender
@@ -193,6 +194,30 @@ async def test_an_exact_change_goes_behind_what_waits(members: World, media: Dat
     assert words(await bob.submit.submit(media.feed_id, [inside], compare_and_set=True)) == ["APPLIED"]
     members.flow()
     assert members.members["alice"].names(b"/media/new") == [b"film"]
+
+
+@pytest.mark.parametrize("error", [Misconfigured("its database is being recovered"), Full("its disk is full")])
+async def test_an_owner_who_cannot_commit_counts_as_away(
+    members: World, media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch, error: CollectiveError
+) -> None:
+    """Mounts and commands queue an exact change after Unreachable, and get that without a wait for the queue."""
+    first, second = [await bob.make(media.feed_id, name, mode=FOLDER) for name in (b"first", b"second")]
+    with monkeypatch.context() as patch:
+        patch.setattr(bob, "call", AsyncMock(side_effect=error))
+        async with asyncio.timeout(outbox_sender.COMPARE_AND_SET_SECONDS / 2):
+            for folder in first, second:
+                with pytest.raises(Unreachable):
+                    await bob.submit.submit(media.feed_id, [folder], compare_and_set=True)
+                reply = await bob.submit.submit(media.feed_id, [folder], compare_and_set=False)
+                assert "cannot accept changes" in reply.outcomes[0].reason
+        bob.catalog.database.execute("DELETE FROM number_stock")
+        with pytest.raises(Unreachable, match="no inode numbers"):
+            await bob.numbers.take(media.feed_id, 1)
+    await settled(members, bob)
+    await bob.submit.enqueue(media, [await bob.make(media.feed_id, b"third")])
+    again = await bob.make(media.feed_id, b"third")
+    assert words(await bob.submit.submit(media.feed_id, [again], compare_and_set=True)) == ["MISSED"]
+    assert members.members["alice"].names(b"/media") == [b"first", b"second", b"third"]
 
 
 async def test_the_queue_goes_on_after_an_exact_change_could_not_read_it(

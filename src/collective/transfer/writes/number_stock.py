@@ -16,7 +16,7 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.net.calls import LEASE_NUMBERS
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import feed_pb2, submit_pb2
@@ -66,7 +66,7 @@ class NumberStock:
         wanted = max(1, min(count, LENT_AT_MOST))
         taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
         if taken is None:
-            with suppress(Unreachable):  # `take_some` says what that means to the user
+            with suppress(Unreachable, Full, Misconfigured):  # `take_some` says what that means to the user
                 await self._fetch(store)
             taken = await self.catalog.change(inode_numbers.take_some, store_id, wanted)
         self._pause.until = 0.0  # the next tick counts what is left

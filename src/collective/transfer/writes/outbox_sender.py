@@ -11,7 +11,8 @@ home, until the entries that carry them have arrived by the feed.
 A change that is done and whose entry has not arrived when the owner is reachable again is sent once more: the owner's
 database may have been restored to an earlier state.
 
-While its own DataStore is unverified, this home treats itself as such an owner who is away.
+An owner that cannot commit (recovery mode, a full disk) counts as away. So does this home itself while its own
+DataStore is unverified.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class _Queue:
 
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     answered: bool = True  # the owner did, last time it was asked
+    is_declined: bool = False  # the owner was reached, and has been unable to commit since
     waiters: WeakValueDictionary[bytes, asyncio.Future[Answer]] = field(default_factory=WeakValueDictionary)
     """By operation id, for as long as a caller keeps its `QueuedChanges`."""
     refusals: QueuedRefusals = field(default_factory=QueuedRefusals)
@@ -209,6 +211,8 @@ class OutboxSender:
                             waiting.reschedule(None)  # the call has a timeout of its own
                             yield
                             return
+                    if queue.is_declined:
+                        break
                     await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
         raise self._away(store)
 
@@ -277,7 +281,7 @@ class OutboxSender:
         try:
             return await self.send_independent(store.feed_id, [row.change for row in rows], send)
         except (Unreachable, Full, Misconfigured):
-            raise  # the owner is away, or cannot write just now
+            raise  # the owner is away, or this home cannot write just now
         except Refused as error:
             if not any(names_removal(error.message, home) for home in (store.owner, self.catalog.own_domain)):
                 # raises too where the cause is a certificate, a clock or a wrong address, and not these changes
@@ -301,7 +305,12 @@ class OutboxSender:
         except Unreachable:
             queue.answered = False
             raise
-        queue.answered = True
+        except (Full, Misconfigured) as error:
+            if store.owner == self.catalog.own_domain:
+                raise
+            queue.answered, queue.is_declined = False, True
+            raise Unreachable(f"{store.owner} cannot accept changes, and reports: {error.message}") from error
+        queue.answered, queue.is_declined = True, False
         if len(reply.outcomes) != len(operations):
             raise Unreachable(f"{store.owner} answered {len(reply.outcomes)} of {len(operations)} operations")
         return reply
@@ -333,6 +342,8 @@ class OutboxSender:
                 return "kept here alone: the other homes follow another machine"
             remedy = rollback_check.mend(self.catalog.writer)
             return f"this home's database is being recovered: kept here, and signed afterwards ({remedy})"
+        if self._queues[store.feed_id].is_declined:
+            return f"{store.owner}, who owns it, cannot accept changes now: kept here, and sent when it can"
         return f"{store.owner}, who owns it, has not answered yet: kept here, and sent when it does"
 
     def _away(self, store: DataStore) -> Unreachable:
