@@ -337,6 +337,26 @@ async def test_a_change_does_not_overtake_the_entries_that_its_writer_returns(wr
     assert words(await writers.add("alice").submit.receive(*send.args)) == ["APPLIED"], "not again after each start"
 
 
+@pytest.mark.parametrize("compare_and_set", [False, True])
+async def test_a_change_does_not_overtake_one_that_was_lost_with_its_owner(
+    writers: World, compare_and_set: bool
+) -> None:
+    """alice answered the folder, and her entry reached no home. She is back before bob's next `tick`."""
+    yesterday = writers.federation.saved_database("alice")
+    alice, bob = writers.add("alice"), writers.add("bob")
+    media = alice.catalog.reader.datastores()[0].feed_id
+    folder = await bob.make(media, b"folder", mode=FOLDER)
+    assert words(await bob.submit.submit(media, [folder], compare_and_set=False)) == ["APPLIED"]
+    await alice.close()
+    writers.federation.restart("alice", yesterday)
+    writers.federation.exchange("alice", "bob", "carol")
+    alice = writers.add("alice")
+    bob.outbox_sender.reachable = lambda domain: 2
+    file = await bob.make(media, b"file", parent=folder.operation.create.inode)
+    assert words(await bob.submit.submit(media, [file], compare_and_set=compare_and_set)) == ["APPLIED"]
+    assert alice.names(b"/media/folder") == [b"file"]
+
+
 async def test_a_restored_writer_hands_out_no_number_twice(writers: World) -> None:
     """A mount's journal may still have changes of the first file."""
     yesterday = writers.federation.saved_database("bob")

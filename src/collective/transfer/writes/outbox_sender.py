@@ -8,8 +8,8 @@ home, until the entries that carry them have arrived by the feed.
        |--sent, REFUSED--> refused, kept and listed until retried or discarded
        +--owner away--> waiting, tried again within 5 s and as soon as the owner is reachable again
 
-A change that is done and whose entry has not arrived when the owner is reachable again is sent once more: the owner's
-database may have been restored to an earlier state.
+A change that is done and whose entry has not arrived when the owner is reachable again is sent once more, before any
+later one: the owner's database may have been restored to an earlier state.
 
 An owner that cannot commit (recovery mode, a full disk) counts as away. So does this home itself while its own
 DataStore is unverified.
@@ -62,6 +62,7 @@ class _Queue:
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     answered: bool = True  # the owner did, last time it was asked
     is_declined: bool = False  # the owner was reached, and has been unable to commit since
+    life: int = 0  # what `reachable` returned last for the owner
     waiters: WeakValueDictionary[bytes, asyncio.Future[Answer]] = field(default_factory=WeakValueDictionary)
     """By operation id, for as long as a caller keeps its `QueuedChanges`."""
     refusals: QueuedRefusals = field(default_factory=QueuedRefusals)
@@ -105,7 +106,6 @@ class OutboxSender:
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _sending: TasksByKey[bytes, None] = field(default_factory=TasksByKey)
     _noting: Tasks = field(default_factory=Tasks)
-    _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
     _log: RareEvents = field(init=False)
 
     def __post_init__(self) -> None:
@@ -116,7 +116,6 @@ class OutboxSender:
         for adopter in adopters_with_work(self.catalog.reader):
             await self.catalog.change(follow_adoption, adopter)
         stores = self.catalog.reader.datastores()
-        met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
         with_refused = outbox.stores_with_work(self.catalog.writer, refused=True)
         for store in (store for store in stores if store.feed_id in with_refused):
             after = self._queues[store.feed_id].refused_after
@@ -124,9 +123,8 @@ class OutboxSender:
             if needless := await asyncio.to_thread(needless_changes, self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
         for store in stores:
-            if store.owner in met and met[store.owner] != self._lives.get(store.owner):
-                await self.catalog.write(partial(outbox.send_again, self.catalog.writer, store.feed_id))
-        self._lives = met
+            if not self._queues[store.feed_id].gate.locked():  # else an answer of the earlier life may yet be noted
+                await self._requeue_after_absence(store)
         for store_id in outbox.stores_with_work(self.catalog.writer):
             self._wake(store_id)
         if self.catalog.reader.tree.holds_long_queue:
@@ -207,6 +205,7 @@ class OutboxSender:
             async with asyncio.timeout(COMPARE_AND_SET_SECONDS) as waiting:
                 while queue.answered or self.life(store):
                     async with queue.gate:
+                        await self._requeue_after_absence(store)
                         if not outbox.queued_batch(self.catalog.writer, store.feed_id, 1):
                             waiting.reschedule(None)  # the call has a timeout of its own
                             yield
@@ -225,6 +224,14 @@ class OutboxSender:
 
     def _wake(self, store_id: bytes) -> None:
         self._sending.start(store_id, partial(self._forward, store_id, self._queues[store_id]))
+
+    async def _requeue_after_absence(self, store: DataStore) -> None:
+        """If the owner is back, have the done changes sent again. Precedes each call, which may build on them."""
+        queue, life = self._queues[store.feed_id], self.reachable(store.owner)
+        if life and life != queue.life and outbox.awaits_entry(self.catalog.writer, store.feed_id):
+            await self.catalog.write(partial(outbox.send_again, self.catalog.writer, store.feed_id))
+            self._wake(store.feed_id)
+        queue.life = life
 
     async def _forward(self, store_id: bytes, queue: _Queue) -> None:
         """Send until nothing waits."""
@@ -255,10 +262,11 @@ class OutboxSender:
     async def _forward_once(self, store_id: bytes, queue: _Queue) -> bool:
         """Send one call's worth; False when nothing waits. Raises: Unreachable and others that may pass."""
         async with queue.gate:
+            store = self.catalog.reader.store(store_id)
+            await self._requeue_after_absence(store)
             rows = outbox.queued_batch(self.catalog.writer, store_id, OPERATIONS_PER_CALL)
             if not rows:
                 return False
-            store = self.catalog.reader.store(store_id)
             async for part, reply in in_halves(rows, partial(self._send_rows, store)):
                 if isinstance(reply, CollectiveError):
                     reply = Reply(outcomes=[refusal(reply)])
