@@ -427,7 +427,7 @@ FOUND_BY: dict[str, int] = {
     "the_dead_are_not_dialled": 0,
     "suspects_are_dead_at_once": 0,
     "who_left_stays_away": 2,
-    "older_statements_win": 5,
+    "older_statements_win": 17,
     "incarnations_are_not_raised": 4,
     "heads_are_believed": 0,
     "everybody_may_follow": 0,
