@@ -331,6 +331,19 @@ async def test_many_refused_files_hide_no_later_mode_of_their_folder(media: Data
     assert alice.catalog.reader.tree.resolve(b"/media").mode & 0o777 == 0o701
 
 
+async def test_many_refused_changes_hide_no_replaced_hard_link(media: DataStore, alice: WritingMember) -> None:
+    file = await alice.make(media.feed_id, b"text")
+    link = alice.change(link=feed_pb2.Link(parent=1, name=b"link", inode=file.operation.create.inode))
+    await submit(alice, media, file, link, new := await alice.make(media.feed_id, b"new"))
+    refused = [(write(alice, file, b"%d" % number), REFUSAL) for number in range(50)]
+    outbox.keep_refused(alice.catalog.writer, media.feed_id, refused, now=0.0)
+    assert alice.catalog.reader.tree.resolve(b"/media/text").link_count == 2
+    move = feed_pb2.Rename(from_parent=1, from_name=b"new", to_parent=1, to_name=b"link")
+    move.inode, move.replaced_inode = new.operation.create.inode, file.operation.create.inode
+    assert await submit(alice, media, alice.change(rename=move)) == ["APPLIED"]
+    assert alice.catalog.reader.tree.resolve(b"/media/text").link_count == 1
+
+
 async def test_many_refused_files_are_not_reapplied_after_each_entry(
     media: DataStore, alice: WritingMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:

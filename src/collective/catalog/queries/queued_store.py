@@ -151,6 +151,8 @@ class QueuedStore:
                 inode, places = change.inode, [(change.parent, change.name)]
             case "rename":
                 move = operation.rename
+                if self._overrides(move.replaced_inode):  # it may have another name
+                    return True
                 inode, places = move.inode, [(move.from_parent, move.from_name), (move.to_parent, move.to_name)]
             case _:
                 return self._hides_attributes(operation.set_attributes)
