@@ -110,7 +110,7 @@ class ChangesReport:
             )
 
     def _waiting_finding(self, owner: str, changes: int) -> Finding:
-        what, then = f"for {owner}", "they are sent when it is reached again"
+        what, then = f"for {owner}", "they are sent when it is reached again and can accept them"
         if owner == self.catalog.own_domain:
             what, then = "until the database is recovered", "they are signed then"
         mend = f"{then}; collective pending lists them"
