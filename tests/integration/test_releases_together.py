@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 from support.calendar import following
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, free_ports, wait_for
 from support.releases import RELEASES, prefix
 
 FILM = bytes(range(256)) * 40_000  # 10 MB: two chunks
@@ -107,3 +108,23 @@ def test_a_release_beside_homes_that_renew_their_authorities(federation: Federat
         wait_for(lambda day=day: alice.run("put", tmp_path / "film", f"/media/{day}").code == 0, "alice to store it")
         wait_for(lambda day=day: bob.run("get", f"/media/{day}", tmp_path / f"{day}").code == 0, f"bob on day {day}")
         assert (tmp_path / f"{day}").read_bytes() == FILM
+
+
+@pytest.mark.long
+def test_a_node_is_upgraded_before_a_coordinator_whose_ports_are_apart(federation: Federation, tmp_path: Path) -> None:
+    """The node knows only the gRPC port, where that release takes no data connections."""
+    grpc, _, data, node = free_ports(4)
+    earlier = prefix(RELEASES[1], tmp_path / "release")
+    alice = federation.found(prefix=earlier, ports=[grpc, data, node], storage="")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    machine = federation.home("machine", prefix=earlier)
+    code = alice.ok("enroll", "token", "--as", "node-02", "--json").json["code"]
+    machine.ok("enroll", "--token", f"{code}@127.0.0.1:{data}")
+    machine.prefix = []
+    options = "--storage", "1GB", "--lane", f"127.0.0.1:{node}", "--coordinator", f"127.0.0.1:{grpc}"
+    alice.nodes.append(subprocess.Popen(machine.command("node", *options)))
+    wait_for(lambda: any(row["answers"] for row in alice.status()["nodes"]), "the node to register")
+    (tmp_path / "film").write_bytes(FILM)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    reads(alice, "/media/film", FILM, tmp_path / "back")

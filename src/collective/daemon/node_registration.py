@@ -37,6 +37,7 @@ from collective.wire import control_pb2
 
 RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a coordinator answers few
 REGISTER_SECONDS = 60.0  # at the latest; a lost connection to the coordinator is noticed at once
+UNWATCHED_SECONDS = 10.0  # the same without a connection
 RETRY_SECONDS = 0.3
 PATIENCE_SECONDS = 5.0  # a coordinator that starts at the same time is no news
 TIMEOUT_SECONDS = 3.0
@@ -97,6 +98,9 @@ class Registration:
                     hint = f"start it with --lane 0.0.0.0:{port}"
                     self._report("node.not_reachable", f"its coordinator cannot reach it at {host}", hint)
             registered = True
+            if connection is None:
+                await asyncio.sleep(UNWATCHED_SECONDS)
+                continue
             try:
                 await is_set_within(connection.closed, REGISTER_SECONDS)
             finally:  # a new connection shows the present certificate
@@ -117,11 +121,18 @@ class Registration:
 
     async def _registered(
         self, known: Sequence[str], request: control_pb2.RegisterNodeRequest, host: str, port: int
-    ) -> tuple[str, DataConnection]:
-        """Register at whichever place answers first: that place, and the connection. Raises: Unreachable, Refused."""
+    ) -> tuple[str, DataConnection | None]:
+        """Register at whichever place answers first: that place, and the connection, which is None for an earlier
+        release whose data port is unknown. Raises: Unreachable, Refused."""
+        grpc_ports: list[str] = []  # of earlier releases: they close a data connection after its handshake
 
         async def connect(place: str) -> tuple[str, DataConnection]:
-            return place, await self.dial(self._coordinator, place)
+            try:
+                return place, await self.dial(self._coordinator, place)
+            except Unreachable as error:
+                if place in known and not isinstance(error.__cause__, OSError):
+                    grpc_ports.append(place)
+                raise
 
         def let_go(late: tuple[str, DataConnection]) -> None:
             late[1].abort(Unreachable("another place answered sooner"))
@@ -130,15 +141,22 @@ class Registration:
         data_ports = [join_host_port(host, port + 1) for host, port in places]  # earlier releases answer there alone
         if not known:
             raise Unreachable(f"no address of {self._coordinator} is known")
-        place, connection = await first_to_succeed(
-            [partial(connect, place) for place in (*known, *data_ports)], dispose=let_go
-        )
+        connection: DataConnection | None = None
+        try:
+            place, connection = await first_to_succeed(
+                [partial(connect, place) for place in (*known, *data_ports)], dispose=let_go
+            )
+        except Unreachable:
+            if not grpc_ports:
+                raise
+            place = grpc_ports[0]
         try:
             request.ClearField("endpoints")
             request.endpoints.add(type="lan", lane=_published_data_address(host, port, place))
             await self._register(connection, known, request)
         except BaseException:
-            connection.abort(Unreachable("the node was not registered"))
+            if connection is not None:
+                connection.abort(Unreachable("the node was not registered"))
             raise
         return place, connection
 
@@ -159,15 +177,15 @@ class Registration:
         self.observer.info("certificate.renewed", component=self.credentials.identity.address.local_part)
 
     async def _register(
-        self, connection: DataConnection, known: Sequence[str], request: control_pb2.RegisterNodeRequest
+        self, connection: DataConnection | None, known: Sequence[str], request: control_pb2.RegisterNodeRequest
     ) -> None:
         """Each answer brings the key and epoch that tickets are judged by, and newer certificates."""
         due = is_due(self.credentials.certificate, self.clock.wall())
         request.certificate = self.credentials.certificate.public_bytes(Encoding.DER) if due else b""
-        if connection.answers(REGISTER_NODE.number):
+        if connection is not None and connection.answers(REGISTER_NODE.number):
             reply = await REGISTER_NODE.ask(connection, request, TIMEOUT_SECONDS)
         else:
-            # a coordinator of the first release
+            # a coordinator of an earlier release
             async with over_network(self.credentials, self.trust, known, TIMEOUT_SECONDS, "Membership") as calls:
                 reply = await calls.call(request, control_pb2.RegisterNodeReply, timeout_seconds=TIMEOUT_SECONDS)
         self.policy.update(_signing_key(reply.signing_certificate, self.credentials), reply.policy_epoch)
