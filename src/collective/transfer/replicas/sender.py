@@ -394,7 +394,7 @@ class ReplicaSender:
     async def _deliver(self, worker: _Worker, copies: Sequence[_Copy]) -> bool:
         """Bring versions of one DataStore to a member; whether it took any. Raises: Unreachable (it, or a node).
 
-        When something is wrong with one of many, each goes by itself.
+        When something is wrong with one of many, each half goes by itself.
         """
         is_full = False
         try:
@@ -403,7 +403,7 @@ class ReplicaSender:
             raise
         except CollectiveError as error:
             if len(copies) > 1:
-                return any([await self._deliver(worker, [copy]) for copy in copies])
+                return any([await self._deliver(worker, half) for half in by_count(copies, (len(copies) + 1) // 2)])
             refused, is_full = {copies[0].missing.version_id: error.message}, isinstance(error, Full)
         for copy in copies:
             if is_full or PLEDGE_FULL in refused.get(copy.missing.version_id, ""):
