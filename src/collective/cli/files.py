@@ -175,7 +175,7 @@ def _rate_text(result: PutResult | GetResult) -> str:
 
 
 def _speed(result: PutResult | GetResult) -> dict[str, float]:
-    return {"seconds": round(result.seconds, 3), "mb_per_s": round(_rate(result), 1)}
+    return {"seconds": round(result.seconds, 3), "mb_per_s": round(_rate(result), 2)}
 
 
 def _omissions(result: PutResult | GetResult | WarmResult, *notes: str) -> dict[str, list[str]]:
