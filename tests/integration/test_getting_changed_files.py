@@ -66,3 +66,23 @@ def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Fed
     for file in source.iterdir():
         assert (copy / file.name).read_bytes() == file.read_bytes()
         assert (copy / file.name).stat().st_mode == file.stat().st_mode
+
+
+@pytest.mark.long
+def test_small_copies_that_stay_need_no_ticket(
+    federation: Federation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their content would come with it."""
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    source.mkdir()
+    for name in "ab":
+        (source / name).write_bytes(os.urandom(20_000))
+    alice.ok("put", source, "/media/all")
+    alice.ok("get", "/media/all", copy)
+    for method in ("open", "prefetch"):
+        monkeypatch.delattr(f"collective.transfer.content.ticket_client.RpcTicketProvider.{method}")
+    result = run(get.get_path(Home(alice.path), b"/media/all", "", copy, lambda *done: None, SystemClock()))
+    assert result.resumed_bytes == 40_000

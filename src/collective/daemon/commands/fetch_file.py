@@ -67,8 +67,9 @@ async def fetch_file(
             on_refused()
         advance(len(content.data))
         return 0
-    source = await fetcher.open(content)
-    if keeps_copy and node.size_bytes == source.layout.size_bytes and _looks_fetched(target, node, xattrs):
+    may_stay = keeps_copy and node.size_bytes == content.size_bytes and _looks_fetched(target, node, xattrs)
+    source = await fetcher.open(content, for_bytes=not may_stay)  # a small file would come with its ticket
+    if may_stay:
         with contextlib.suppress(OSError), target.open("rb") as copy:  # what cannot be checked is fetched
             if await verified_bytes(source, copy.fileno(), advance, is_whole=True) == node.size_bytes:
                 if not await finish_in_thread(lambda: _complete(copy.fileno(), node, {})):

@@ -207,9 +207,9 @@ class _Copy:
             self._result.links += stat.S_ISLNK(node.mode)
 
     def _sized_files(self) -> Iterator[tuple[tuple[Node, Path], int]]:
-        """For `fetch_each`; the tickets of a portion are asked for when its turn comes."""
+        """For `fetch_each`; the tickets of a portion are asked for when its turn comes, unless a copy may stay."""
         for portion in portions(self._files, lambda file: file[0].size_bytes):
-            self._ask_together(node for node, _ in portion)
+            self._ask_together(node for node, target in portion if not os.path.lexists(target))
             yield from ((file, file[0].size_bytes) for file in portion)
 
     def _ask_together(self, files: Iterable[Node]) -> None:
