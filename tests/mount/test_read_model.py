@@ -310,6 +310,18 @@ async def test_a_near_holder_on_a_thin_line_is_left_only_for_a_faster_one(tmp_pa
         assert sent_bytes > 6 * MIB if other_mbit > 10 else sent_bytes < MIB
 
 
+@in_virtual_time
+async def test_a_line_counts_as_thin_for_a_minute(tmp_path):
+    world = World(tmp_path)
+    film = world.add_file([Home(world, 0.0005, 10 * 125_000)])
+    async with world.mounted():
+        source = await world.fetcher.open(film.reference)
+        await source.fill(0, 0, 16, memoryview(bytearray(MIB)))
+        assert source.distant_home is not None
+        await asyncio.sleep(60)
+        assert source.distant_home is None
+
+
 @pytest.mark.long
 @in_virtual_time
 async def test_a_disk_that_seeks_is_not_taken_for_a_thin_line(tmp_path):

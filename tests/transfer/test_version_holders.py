@@ -31,3 +31,11 @@ def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None
     is_broken = True
     clock.advance(2 * ORDER_SECONDS)
     assert one.best() is best
+
+
+def test_a_thin_own_node_whose_name_is_unknown_marks_no_other() -> None:
+    tracker = HolderTracker(Mock(), Mock(), "alice", ManualClock(), Mock())
+    unknown, attic, desk = (Mock(domain="alice", node_name=name) for name in ("", "attic", "desk"))
+    tracker._note_thin(unknown)
+    tracker._note_thin(attic)
+    assert [holder for holder in (unknown, attic, desk) if tracker.known_rate(holder)] == [attic]
