@@ -58,6 +58,9 @@ class Wire:
         ways.answered(place)
         return Connection(self, component.domain, place)
 
+    def opened(self, address: str) -> bool:
+        return bool(self._paths.to_address(address).in_use)
+
     def answered(self, address: str, turn: int, connection: Connection) -> None:
         """`soon` has noted the path."""
 

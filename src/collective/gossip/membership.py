@@ -34,7 +34,8 @@ from collective.wire.gossip_pb2 import Probe
 
 DIALS_AT_ONCE = 16  # of those who are away, per second look
 TURN_SECONDS = 0.5  # how much later one of two asks than the other: more than a round trip
-SLOW_PROBE_SECONDS = 3.0  # the longest wait for an ACK on a slow line: the call itself fails then
+MOST_ROUND_TRIP_SECONDS = 5.0  # behind a modem's full buffer; a slower call stretches the timeouts no further
+SUSPECT_ROUND_TRIPS = 4  # a new connection, and a call over it
 OWN_PROBE_SECONDS = 60.0  # home routers forget connections that were idle for minutes; each member dials its own
 
 
@@ -216,7 +217,7 @@ class Membership:
     def note_round_trip(self, domain: str, seconds: float) -> None:
         """A call to the member took so long."""
         if peer := self.peers.get(domain):
-            peer.round_trip_seconds = seconds
+            peer.round_trip_seconds = min(seconds, MOST_ROUND_TRIP_SECONDS)
 
     def unreachable(self, domain: str, now: float) -> list[Action]:
         """A message could not be handed over, or a connection broke: a probe under way need not be waited for, and
@@ -322,7 +323,7 @@ class Membership:
         self.peers[target].last_probed = now
         wait = self._settings.probe_seconds
         if not asker:  # two round trips, since a call may be under way before it
-            wait = max(wait * (1 + self.health), min(2 * self.peers[target].round_trip_seconds, SLOW_PROBE_SECONDS))
+            wait = max(wait * (1 + self.health), 2 * self.peers[target].round_trip_seconds)
         self._probes[nonce] = _Probe(target, now + wait, counts, asker=asker, asker_nonce=asker_nonce)
         return SendProbe(target, Probe.PING, nonce)
 
@@ -358,7 +359,8 @@ class Membership:
         least, most = self._settings.suspicion_least_seconds, self._settings.suspicion_most_seconds
         confirmed = min(max(len(peer.accusers) - 1, 0), self._settings.accusers)
         share = math.log(confirmed + 1) / math.log(self._settings.accusers + 1)
-        return peer.suspected_at + (most - (most - least) * share) * (1 + self.health)
+        seconds = (most - (most - least) * share) * (1 + self.health)
+        return peer.suspected_at + max(seconds, SUSPECT_ROUND_TRIPS * peer.round_trip_seconds)
 
     def _become(self, peer: Peer, state: State, now: float) -> list[Action]:
         if peer.state is state:

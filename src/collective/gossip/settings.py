@@ -10,8 +10,8 @@ class GossipSettings:
     """Times in seconds.
 
     A death is known after at most heartbeat + 2 probes + suspicion, under 25 s in both profiles, and sooner when a
-    connection breaks. A member whose local health falls at that moment may take up to 43 s. A slow line adds up
-    to 2 s.
+    connection breaks. A member whose local health falls at that moment may take up to 43 s. On a slow line
+    probe and suspicion together last six round trips.
 
     `fanout`: to how many peers a member sends news. `gossip_seconds`: how often heads are compared with a peer.
     `heartbeat_seconds`: how often each member probes. `round_seconds`: how often what is still new is relayed.

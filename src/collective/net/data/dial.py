@@ -23,7 +23,8 @@ from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import PathTable
 from collective.net.tls import client_context, handshake_error, keep_socket_alive
 
-CONNECT_SECONDS = 5.0
+DIAL_ROUND_TRIPS = 3  # TCP, TLS, hello
+CONNECT_SECONDS = 5.0  # once TCP has connected, the round trips are added: a full buffer makes each take seconds
 # For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
 # else is tried, which have to work on a link so full that a round trip takes two seconds.
 PATIENT_SECONDS = 9.0
@@ -56,11 +57,14 @@ class Dialer:
         side = self._side(address, place, handlers or {})
         is_elsewhere = is_indirect or host not in THIS_MACHINE
         connection = DataConnection(side, notices_silence=is_elsewhere, is_proxied=ways.is_local_proxy(place))
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         try:
             async with asyncio.timeout(seconds):
                 opened = await self.paths.connector.open(address, place)
+            async with asyncio.timeout_at(began + seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
                 keep_socket_alive(opened)
-                await asyncio.get_running_loop().create_connection(
+                await loop.create_connection(
                     lambda: connection,
                     sock=opened,
                     server_hostname=host,

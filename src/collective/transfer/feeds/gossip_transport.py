@@ -16,7 +16,8 @@ from collective.wire import control_pb2
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import GossipMessage, GossipType, SignedGossip
 
-CALL_SECONDS = 3.0
+CALL_SECONDS = 3.0  # without an open data connection; then the member is searched for, while dialling goes on
+CONNECTED_SECONDS = 15.0  # a round trip takes seconds behind a modem's full buffer; the connection notices a dead path
 FIRST_PART = 8  # the fields of GossipMessage from there on say what it carries
 
 
@@ -45,8 +46,9 @@ class GossipDial:
     async def call(self, peer: str, raw: bytes) -> control_pb2.GossipReply:
         """Hand a message over. Raises: what came of the places in the peer directory."""
         message, began = SignedGossip.FromString(raw), self._clock.monotonic()
+        seconds = CONNECTED_SECONDS if self._coordinators.connections.opened(f"coord@{peer}") else CALL_SECONDS
         try:
-            reply = await self._coordinators.call(peer, GOSSIP, message, CALL_SECONDS)
+            reply = await self._coordinators.call(peer, GOSSIP, message, seconds)
         except CollectiveError as error:
             if (used := self._used.pop(peer, None)) is not None:
                 self._coordinators.peer_directory.missed(peer, used.grpc)

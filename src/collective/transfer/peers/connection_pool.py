@@ -21,6 +21,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, TasksByKey
 from collective.net.data.connection import DataConnection
+from collective.net.data.dial import DIAL_ROUND_TRIPS
 from collective.net.paths.table import PathTable, PeerPaths, host_of
 from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 from collective.transfer.peers.dialing import Dial
@@ -31,7 +32,6 @@ CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
 # places, and the indirect ones stand last.
 PLACES_PER_NODE = 20
 FAILURES_KEPT = 2048  # all places of nine homes with eight nodes each
-DIAL_ROUND_TRIPS = 3  # TCP, TLS, hello
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
 INDIRECT_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
 RENEW_PROXIED_SECONDS = 60.0  # a forwarded connection may be a direct one the next time; doubled each time
