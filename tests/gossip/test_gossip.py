@@ -426,18 +426,28 @@ def test_a_member_away_for_a_year() -> None:
 
 
 def test_who_waits_for_a_pull_that_never_ends_is_pulled_from_beside_it() -> None:
-    """And whoever was, waits anew for the next one."""
+    """After a pull that broke off it waits anew."""
     entropy = AntiEntropy(LAN, lambda member, feed: True, "me")
     assert entropy.begin_pull("slow", [FEED, SECRET], 0.0) == [FEED, SECRET]
     assert entropy.begin_pull("good", [FEED], 1.0) == []
     assert entropy.due() == 1.0 + WAIT_SECONDS
     assert entropy.begin_pull("good", [FEED], WAIT_SECONDS) == []
     assert entropy.begin_pull("good", [FEED], 1.0 + WAIT_SECONDS) == [FEED]
-    assert entropy.end_pull("good", 20.0, complete=True) == {FEED}
+    assert entropy.end_pull("good", 20.0, complete=False) == {FEED}
     assert entropy.begin_pull("good", [FEED], 20.0) == []
     assert entropy.begin_pull("other", [SECRET], 20.0) == []
     assert entropy.begin_pull("good", [FEED], 20.0 + WAIT_SECONDS) == [], "two wait, each for twice as long"
     assert entropy.begin_pull("good", [FEED], 20.0 + 2 * WAIT_SECONDS) == [FEED]
+
+
+def test_a_pull_that_was_overtaken_delays_no_later_change() -> None:
+    entropy = AntiEntropy(LAN, lambda member, feed: True, "me")
+    entropy.begin_pull("hanging", [FEED, SECRET], 0.0)
+    entropy.begin_pull("good", [FEED], 0.0)
+    entropy.begin_pull("good", [FEED], WAIT_SECONDS)
+    entropy.end_pull("good", 20.0, complete=True)
+    assert entropy.begin_pull("good", [FEED, SECRET], 20.0) == [FEED]
+    assert entropy.end_pull("hanging", 240.0, complete=False) == {FEED, SECRET}
 
 
 def test_who_did_not_send_everything_comes_after_those_who_wait() -> None:

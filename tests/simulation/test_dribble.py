@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from simulation.chance import seeded
@@ -17,9 +18,10 @@ from simulation.street import Street
 from simulation.wire import Wire
 from simulation.world import Network
 from support.catalogs import operation_id, put
+from transfer.test_slow_pulls import append_large
 
 from collective.gossip.anti_entropy import WAIT_SECONDS
-from collective.transfer.feeds.sync import SILENCE_SECONDS, EntryServer
+from collective.transfer.feeds.sync import SILENCE_SECONDS, EntryServer, EntryTaker
 from collective.wire import control_pb2, feed_pb2
 
 LACKING = 40  # entries
@@ -158,6 +160,43 @@ def test_news_arrive_while_somebody_dribbles(street: Street) -> None:
     full = bob.catalog.reader.heads()[feed]
     street.run_until(lambda: "" if alice.catalog.reader.heads()[feed] == full else "alice lacks the news", 1)
     assert dribbler.asked == 2, "it is still being asked"
+
+
+@pytest.mark.long
+def test_hanging_pulls_delay_no_pull_of_another_feed(street: Street) -> None:
+    alice, bob, *_ = street.homes.values()
+    feed, driver = store_of(bob), alice.life.gossiping
+    pull = EntryTaker.pull
+
+    async def hang_or_pull(taker, peer, feeds):
+        return await (pull(taker, peer, feeds) if peer in street.homes else asyncio.Event().wait())
+
+    with patch.object(EntryTaker, "pull", hang_or_pull):
+        for number in range(8):
+            alice.life.spawn(driver._pull(f"hanging-{number}", []), "pull", told=True)
+        append_large(bob.catalog, feed, 1)
+        bob.life.notifier.notify()
+        street.run(2)
+    assert alice.catalog.reader.heads()[feed] == bob.catalog.reader.heads()[feed]
+
+
+@pytest.mark.long
+def test_homes_stay_alive_and_get_changes_at_a_round_trip_of_five_seconds(street: Street) -> None:
+    alice, bob, *_ = street.homes.values()
+    street.network.least_delay, street.network.most_delay = 2.0, 2.5
+    street.run(40)
+    assert "dead" not in [state for *_, state in street.states]
+    street.states.clear()
+    append_large(bob.catalog, feed := store_of(bob), 1)
+    bob.life.notifier.notify()
+    street.run(25)
+    assert alice.catalog.reader.heads()[feed] == bob.catalog.reader.heads()[feed]
+    assert street.states == []
+    street.network.block([alice.domain], list(street.homes))
+    street.run(15)
+    assert "dead" not in [state for *_, state in street.states], "a new connection would take so long"
+    street.run(35)
+    assert not bob.life.gossiping.life(alice.domain)
 
 
 def slow_down(wire: Wire, mbit: float) -> None:

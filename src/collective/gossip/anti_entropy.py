@@ -81,6 +81,7 @@ class AntiEntropy:
     own: str
     heads: dict[bytes, Head] = field(default_factory=dict)
     pulling: dict[str, frozenset[bytes]] = field(default_factory=dict)  # from whom -> feeds
+    _claims: dict[str, frozenset[bytes]] = field(default_factory=dict)  # of those, what no other pull has completed
     _turns: dict[str, _Turn] = field(default_factory=lambda: defaultdict(_Turn))
     _waiting: dict[str, float] = field(default_factory=dict)  # who has what is being pulled from another -> since when
     _rests: dict[str, float] = field(default_factory=dict)  # who broke off -> until when others come first
@@ -231,7 +232,7 @@ class AntiEntropy:
         free = [feed for feed in feeds if not self.is_pulled(feed)]
         if len(free) < len(feeds):
             since = self._waiting.setdefault(peer, now)
-            pulls = min(sum(feed in some for some in self.pulling.values()) for feed in set(feeds).difference(free))
+            pulls = min(sum(feed in some for some in self._claims.values()) for feed in set(feeds).difference(free))
             # where two are slow it is most likely this home's line, which a third would only share
             turns = min(len(self._waiting), MOST_WAITING) if pulls == 1 else MOST_WAITING * pulls
             enough = since + WAIT_SECONDS * turns
@@ -242,12 +243,12 @@ class AntiEntropy:
         if len(free) == len(feeds):
             self._waiting.pop(peer, None)
         if free:
-            self.pulling[peer] = frozenset(free)
+            self.pulling[peer] = self._claims[peer] = frozenset(free)
         return free
 
     def is_pulled(self, feed: bytes) -> bool:
-        """Whether a feed is being pulled from any peer."""
-        return any(feed in feeds for feeds in self.pulling.values())
+        """Whether a feed is being pulled from a peer that no other has overtaken."""
+        return any(feed in feeds for feeds in self._claims.values())
 
     def end_pull(self, peer: str, now: float, *, complete: bool) -> frozenset[bytes]:
         """A pull of these feeds ended. Peers that offered the same feeds are compared with."""
@@ -256,6 +257,9 @@ class AntiEntropy:
         if not complete:
             self._rests[peer] = now + REST_SECONDS
         feeds = self.pulling.pop(peer, frozenset())
+        self._claims.pop(peer, None)
+        if complete:
+            self._claims = {other: claimed - feeds for other, claimed in self._claims.items()}
         for feed in feeds:
             disputed = self._disputes.pop((peer, feed), None)
             if complete and disputed is not None:

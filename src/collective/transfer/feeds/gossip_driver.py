@@ -62,7 +62,6 @@ REST_SECONDS = 0.05  # after news was sent: what follows soon goes out together,
 LEAVE_SECONDS = 5.0  # for a last message to everybody
 QUEUE_LENGTH = 64  # messages waiting for one peer; what is older than that is stale anyway
 DELIVERIES_WAITING = 256  # pushes of up to 64 KiB; what comes beyond is asked for later
-PULLS_AT_ONCE = 4
 
 
 @dataclass(frozen=True)
@@ -106,7 +105,6 @@ class GossipDriver:
         self._seen: dict[bytes, Head] = {}
         self._view_due = 0.0
         self._deliveries: asyncio.Queue[Deliver] = asyncio.Queue(DELIVERIES_WAITING)
-        self._pulls = asyncio.Semaphore(PULLS_AT_ONCE)
         self._dial = GossipDial(parts.coordinators, parts.finder, self._observer, self._clock)
         self.answer_times = self._dial.answer_times
         self._reasons: dict[str, str] = {}
@@ -390,11 +388,11 @@ class GossipDriver:
             self._carry_out(self._engine.refused(batch.peer, batch.feed, self._clock.monotonic()))
 
     async def _pull(self, peer: str, feeds: Sequence[bytes]) -> None:
+        """The engine allows one pull for each peer. Under a common limit, hanging peers would delay all others."""
         pulled = PullResult(progress=False, complete=False)
         try:
-            async with self._pulls:
-                pulled = await self._parts.taker.pull(peer, feeds)
-                await self._report()  # the next comparison must see what came
+            pulled = await self._parts.taker.pull(peer, feeds)
+            await self._report()  # the next comparison must see what came
         except CollectiveError as error:
             self._observer.warning("sync.broken", peer=peer, reason=error.message)
         finally:
