@@ -1,13 +1,16 @@
 """How copies share a home's uplink with each other and with readers."""
 
+import asyncio
 import math
 from contextlib import ExitStack
 from statistics import mean
 from unittest.mock import Mock
 
 import pytest
+from simulation.loop import VirtualLoop
 
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
+from collective.core.tasks import end_all
 from collective.identity import ComponentKind
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.nodes.uplink import Uplink
@@ -85,6 +88,58 @@ def test_another_copy_slows_those_under_way():
         with pacer.share() as rate:
             assert rate == MB // 2
             first.limit_rate.assert_called_with(rate)
+
+
+def paced(wanted, *, bwlimit=0, read=0, status_seconds=0.0, instance_id=b"id"):
+    """The bytes copied in each second, if each connection could carry what `wanted` lists for that second."""
+
+    async def copy():
+        uplink, copied = Uplink(), []
+        nodes = Mock(uplink=uplink, status_age_seconds=status_seconds)
+        nodes.all = lambda: [Mock(status=Mock(instance_id=instance_id)), Mock(status=None)]
+        nodes.refresh_soon = lambda: asyncio.create_task(asyncio.sleep(0))
+        pacer = CopyPacer(nodes, Mock(monotonic=asyncio.get_running_loop().time), lambda: bwlimit)
+        running = asyncio.create_task(pacer.run())
+        for rates in wanted:
+            with ExitStack() as shares:
+                for _ in rates:
+                    shares.enter_context(pacer.share())
+                await asyncio.sleep(0.5)
+                copied.append(sum(min(rate, uplink.bytes_per_second or rate) for rate in rates))
+                uplink.copies.counted_bytes += copied[-1]
+                uplink.reads.counted_bytes += read
+                await asyncio.sleep(0.5)
+        await end_all([running])
+        return copied
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        return runner.run(copy())
+
+
+def test_slow_statuses_do_not_prolong_a_probe():
+    assert paced([[MB]] * 300, read=MB, status_seconds=1.0)[60:].count(MB) == 4
+
+
+SLOW_HOST, FAST_HOST = [10_000] * 3, [100 * MB] * 3
+
+
+def test_a_fast_host_gets_what_slow_ones_leave_of_the_limit():
+    assert paced([SLOW_HOST * 2 + FAST_HOST] * 10, bwlimit=MB)[-1] == pytest.approx(MB, rel=0.05)
+
+
+@pytest.mark.parametrize("seconds", [1, 2, 30])
+def test_hosts_that_stall_and_resume_never_get_ahead_of_the_limit(seconds):
+    copied = paced(([SLOW_HOST * 2] * seconds + [FAST_HOST * 2] * seconds) * 3, bwlimit=MB)
+    assert all(sum(copied[:end]) <= end * MB for end in range(len(copied)))
+    assert sum(rate > 1.01 * MB for rate in copied) <= 3
+
+
+def test_an_unused_share_does_not_outlast_the_copies():
+    assert paced([SLOW_HOST] * 9 + [[]] * 9 + [FAST_HOST], bwlimit=MB)[-1] <= MB
+
+
+def test_shares_stay_even_beside_a_node_that_counts_no_copies():
+    assert paced([SLOW_HOST + FAST_HOST] * 10, bwlimit=MB, instance_id=b"")[-1] < 0.6 * MB
 
 
 def test_a_chunk_arrives_before_its_ticket_ends_however_many_share_a_low_limit():

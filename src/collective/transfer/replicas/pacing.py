@@ -71,7 +71,11 @@ class SpareCapacity:
 
 @dataclass
 class CopyPacer:
-    """Divides the rate evenly among the connections that carry copies, in this process and in the nodes."""
+    """Divides the rate evenly among the connections that carry copies, in this process and in the nodes.
+
+    What they leave unused of `bwlimit` is carried over to the next round, so the rate grows until the fast connections
+    take what the slow ones cannot.
+    """
 
     nodes: NodeDirectory
     clock: Clock
@@ -79,6 +83,7 @@ class CopyPacer:
     is_awaited: Callable[[], bool] = lambda: False  # a program waits for a second copy
     _spare: SpareCapacity = field(default_factory=SpareCapacity)
     _connections: Waiters = field(default_factory=Waiters)
+    _unused: float = 0.0  # bytes per second
 
     @contextmanager
     def share(self) -> Iterator[int]:
@@ -90,19 +95,33 @@ class CopyPacer:
         """Adjust the rate while copies are under way. Rate and counts travel with the nodes' status."""
         uplink, rest_seconds = self.nodes.uplink, 0.0
         while await self._connections.wait():
+            began = self.clock.monotonic()
             await asyncio.sleep(ADJUST_SECONDS if self._spare.is_probing else max(ADJUST_SECONDS, rest_seconds))
             if self._connections.count:
                 await asyncio.wait([self.nodes.refresh_soon()])
                 rest_seconds = min(REST_FACTOR * self.nodes.status_age_seconds, STALE_SECONDS / 2)
-                self._spare.sample(self.clock.monotonic(), uplink.copies.take(), uplink.reads.take())
+                now, copied_bytes = self.clock.monotonic(), uplink.copies.take()
+                self._spare.sample(now, copied_bytes, uplink.reads.take())
+                self._carry_over(copied_bytes / max(now - began, ADJUST_SECONDS))
                 if uplink.bytes_per_second != self._apply():
                     self.nodes.refresh_soon()
+            if not self._connections.count:
+                self._unused = 0.0
+
+    def _carry_over(self, copied_bytes_per_second: float) -> None:
+        # nodes of earlier releases, which report no instance, count no copies
+        is_counted = all(node.status.instance_id for node in self.nodes.all() if node.status is not None)
+        most = self.bwlimit() * (self._connections.count - 1) if is_counted else 0  # each has the whole limit then
+        self._unused = max(0.0, min(self._unused + self.bwlimit() - copied_bytes_per_second, most))
 
     def _apply(self) -> int:
         connections = max(1, self._connections.count)
         spare = self._spare.bytes_per_second(
             self.clock.monotonic(), AWAITED_SHARE if self.is_awaited() else LEAST_SHARE
         )
-        rate = max(min(spare, self.bwlimit() or math.inf) / connections, LEAST_BYTES_PER_SECOND)
+        if spare < math.inf:
+            self._unused = 0.0  # what copies yield to readers is not made up for
+        limit = self.bwlimit() or math.inf
+        rate = max(min(spare, limit + self._unused, limit * connections) / connections, LEAST_BYTES_PER_SECOND)
         self.nodes.uplink.limit(each := int(rate) if rate < math.inf else 0)
         return each
