@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import socket
 import subprocess
@@ -162,6 +163,26 @@ def test_on_one_network_nothing_is_configured(federation: Federation, network: N
     assert place(bob, "alice") == f"{here.address}:{alice.ports[0]}"
     network.move("bob", "10.77.0.99")
     wait_for(lambda: place(alice, "bob") == f"10.77.0.99:{bob.ports[0]}", "alice to find bob where he is now", 60)
+
+
+def test_a_reverse_connection_gives_way_to_an_address_from_mdns(federation: Federation, network: Network) -> None:
+    """Multicast is lost until alice reaches bob over his reverse connection."""
+    here, there = network.host("alice", families="4"), network.host("bob", families="4")
+    alice = federation.found("alice", address=here.address, prefix=here.prefix)
+    bob = federation.join("bob", address=there.address, hidden=True, prefix=there.prefix)
+    rules = "table inet cut { chain in { type filter hook input priority 0; udp dport 5353 drop; }; }"
+    subprocess.run([*here.prefix, "nft", rules], check=True)
+    alice.start()
+    bob.start()
+    wait_for(lambda: place(alice, "bob") == "waiting/calls", "the reverse connection")
+    network.heal()
+    names = (f"/{number}" for number in itertools.count())
+
+    def has_moved() -> bool:
+        alice.ok("datastore", "create", next(names))  # a message to bob, sooner than the next heartbeat
+        return place(alice, "bob") == f"{there.address}:{bob.ports[0]}"
+
+    wait_for(has_moved, "alice to use bob's address", 60)
 
 
 def test_without_a_network_a_home_starts_all_the_same(federation: Federation, network: Network) -> None:

@@ -201,6 +201,12 @@ async def test_a_liar_hears_nothing_and_is_passed_by(alice: Alice) -> None:
     assert [endpoint.grpc for endpoint in alice.peer_directory.endpoints(BOB)] == [NEAR]
 
 
+async def test_a_search_beside_an_indirect_path_is_rare_and_asks_no_dns(alice: Alice) -> None:
+    for _ in range(3):
+        await alice.dial.search_lan(BOB)
+    assert (alice.mdns.asked, alice.dns.asked) == ([BOB], [])
+
+
 async def test_a_crowd_of_liars_is_cut(alice: Alice) -> None:
     """Each source is followed to a few places, the ones after it still have their turn."""
     alice.mdns.places, alice.dns.places = [f"192.168.1.66:{port}" for port in range(9000, 9999)], [FAR]

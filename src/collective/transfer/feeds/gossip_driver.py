@@ -360,6 +360,8 @@ class GossipDriver:
             self._lost(peer)
             return
         self._reasons.pop(peer, None)
+        if self._dial.is_indirect(peer):
+            self._spawn(partial(self._dial.search_lan, peer), f"search for {peer}")
         self._engine.membership.note_round_trip(peer, self._clock.monotonic() - began)
         for message in () if self._left else reply.messages:
             with contextlib.suppress(CollectiveError):

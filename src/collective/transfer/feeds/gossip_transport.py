@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
-from collective.net.calls import GOSSIP
+from collective.net.calls import GOSSIP, PING
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.discovery import Discovery
+from collective.transfer.peers.nat_traversal import is_indirect
 from collective.wire import control_pb2
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import GossipMessage, GossipType, SignedGossip
@@ -64,6 +65,21 @@ class GossipDial:
             self._answered(peer, used)
         self.answer_times[peer, used.type].note(self._clock.monotonic() - began)
         return reply
+
+    def is_indirect(self, peer: str) -> bool:
+        """Whether it answered last over an indirect path."""
+        return peer in self._used and is_indirect(self._used[peer])
+
+    async def search_lan(self, peer: str) -> None:
+        """Look for a better path than an indirect one: no call fails there, so nothing else would search."""
+        directory, ping = self._coordinators.peer_directory, control_pb2.PingRequest()
+        async for hints in self._finder.search(peer, only_lan=True):
+            places = {hint.grpc: hint for hint in hints}
+            with suppress(CollectiveError):
+                place, _ = await self._coordinators.call_at(peer, list(places), PING, ping, CALL_SECONDS)
+                directory.met(peer, places[place])
+        # the pool tries earlier paths, but knows only those of its last dial
+        self._coordinators.paths.to_address(f"coord@{peer}").order(self._coordinators.all_places(peer))
 
     async def _call_found(self, peer: str, message: SignedGossip) -> control_pb2.GossipReply | None:
         """At places that the peer did not tell; None when it answers at none."""

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
@@ -178,13 +178,13 @@ class PeerCalls:
 
     async def _opened_within(self, domain: str, turn: int, seconds: float) -> DataConnection | None:
         """As `ConnectionPool.soon`."""
-
-        def places() -> list[str]:
-            """The ports for gRPC too: where a router forwards those alone, indirect paths would be used."""
-            known = self.places(domain)
-            return [*known, *(end.grpc for end in known.values() if not is_indirect(end) and end.grpc not in known)]
-
+        places = partial(self.all_places, domain)
         return await self.connections.soon(str(FederatedAddress("coord", domain)), places, seconds, turn)
+
+    def all_places(self, domain: str) -> list[str]:
+        """`places` and the ports for gRPC: where a router forwards those alone, indirect paths would be used."""
+        known = self.places(domain)
+        return [*known, *(end.grpc for end in known.values() if not is_indirect(end) and end.grpc not in known)]
 
     def places(self, domain: str) -> dict[str, feed_pb2.Endpoint]:
         """Where data connections to the member are opened, with its endpoints: at the data port, or, while that does

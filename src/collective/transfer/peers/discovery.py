@@ -31,7 +31,7 @@ class Discovery:
         self._clock = clock
         self._pauses = defaultdict[str, Backoff](lambda: Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))  # by member
 
-    async def search(self, domain: str) -> AsyncGenerator[list[feed_pb2.Endpoint], None]:
+    async def search(self, domain: str, *, only_lan: bool = False) -> AsyncGenerator[list[feed_pb2.Endpoint], None]:
         """Places to dial, those of one source at a time. A source is asked when the places of those before it are used
         up; none so soon after the last search."""
         now = self._clock.monotonic()
@@ -39,7 +39,7 @@ class Discovery:
             return
         self._pauses[domain].begin(now)
         for kind, look_up in self._sources:
-            if places := (await look_up(domain))[:HINTS_PER_SOURCE]:
+            if (kind == "lan" or not only_lan) and (places := (await look_up(domain))[:HINTS_PER_SOURCE]):
                 yield [feed_pb2.Endpoint(type=kind, grpc=place) for place in places]
 
     def heard(self, domain: str) -> None:
