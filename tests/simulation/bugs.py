@@ -418,7 +418,8 @@ BUGS: dict[str, Plant] = {
 }
 
 # A seed that finds it, mostly the first that does (`test_bugs` hunts them all by hand). An epoch that counts from the
-# head needs a rare story: it has no seed here. Nor have overlooked gaps, which `test_relay` finds.
+# head needs a rare story: it has no seed here. Nor have overlooked gaps, which `test_relay` finds, and numbers from
+# an old copy, which `test_waking_model` finds.
 FOUND_BY: dict[str, int] = {
     "differences_are_not_compared": 0,
     "pulls_are_never_over": 9,
@@ -444,11 +445,10 @@ FOUND_BY: dict[str, int] = {
     "heads_are_not_kept": 0,
     "what_is_handed_back_is_not_replayed": 3,
     "what_was_taken_back_is_not_handed_over": 488,
-    "numbers_go_on_from_the_old_copy": 183,
     "expectations_are_not_checked": 51,
     "sent_twice_is_applied_twice": 12,
     "refused_work_is_dropped": 14,
-    "an_answer_ends_the_staging": 5,
+    "an_answer_ends_the_staging": 17,
     "what_was_done_is_never_sent_again": 12,
     "the_overlay_is_not_settled": 17,
     "a_number_is_handed_out_twice": 2,
