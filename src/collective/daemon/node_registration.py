@@ -143,9 +143,8 @@ class Registration:
             raise Unreachable(f"no address of {self._coordinator} is known")
         connection: DataConnection | None = None
         try:
-            place, connection = await first_to_succeed(
-                [partial(connect, place) for place in (*known, *data_ports)], dispose=let_go
-            )
+            won = await first_to_succeed([partial(connect, place) for place in (*known, *data_ports)], dispose=let_go)
+            place, connection = won
         except Unreachable:
             if not grpc_ports:
                 raise
