@@ -29,6 +29,7 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
+from collective.core.halving import in_halves
 from collective.core.layout import bytes_beyond
 from collective.core.pacing import TokenBucket
 from collective.core.sizes import MIB, by_size
@@ -396,17 +397,24 @@ class ReplicaSender:
 
         When something is wrong with one of many, each half goes by itself.
         """
-        is_full = False
-        try:
-            refused = await self._send(worker, copies)
-        except Unreachable:
-            raise
-        except CollectiveError as error:
-            if len(copies) > 1:
-                return any([await self._deliver(worker, half) for half in by_count(copies, (len(copies) + 1) // 2)])
-            refused, is_full = {copies[0].missing.version_id: error.message}, isinstance(error, Full)
+
+        async def send(part: Sequence[_Copy]) -> dict[bytes, str] | CollectiveError:
+            try:
+                return await self._send(worker, part)
+            except Unreachable:
+                raise
+            except CollectiveError as error:
+                return error.bare()
+
+        return any([self._note_outcome(worker, part, answer) async for part, answer in in_halves(copies, send)])
+
+    def _note_outcome(
+        self, worker: _Worker, copies: Sequence[_Copy], answer: dict[bytes, str] | CollectiveError
+    ) -> bool:
+        """Postpone what was refused; whether any copy was taken. An error is the answer to a single copy."""
+        refused = {copies[0].missing.version_id: answer.message} if isinstance(answer, CollectiveError) else answer
         for copy in copies:
-            if is_full or PLEDGE_FULL in refused.get(copy.missing.version_id, ""):
+            if isinstance(answer, Full) or PLEDGE_FULL in refused.get(copy.missing.version_id, ""):
                 worker.too_large[copy.missing.number] = copy.missing.version_id
             if copy.missing.version_id in refused:
                 self._postpone(worker, copy.missing, refused[copy.missing.version_id])
