@@ -15,13 +15,18 @@ from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock, run
 
 
-def test_files_that_were_replaced_since_the_listing_arrive_whole(
-    federation: Federation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Hours may lie between the listing and a file's turn: it is neither cut nor padded to the size that it had."""
+@pytest.fixture
+def alice(federation: Federation):
     alice = federation.found("alice")
     alice.start()
     alice.ok("datastore", "create", "/media")
+    return alice
+
+
+def test_files_that_were_replaced_since_the_listing_arrive_whole(
+    alice, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Hours may lie between the listing and a file's turn: it is neither cut nor padded to the size that it had."""
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.mkdir()
 
@@ -45,11 +50,8 @@ def test_files_that_were_replaced_since_the_listing_arrive_whole(
 
 
 @pytest.mark.long
-def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Federation, tmp_path: Path) -> None:
+def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(alice, tmp_path: Path) -> None:
     """Size and time do not prove that. A copy that shares its inode with a snapshot is not changed in place."""
-    alice = federation.found("alice")
-    alice.start()
-    alice.ok("datastore", "create", "/media")
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.mkdir()
     for name, size_bytes in {"whole": 9_000_000, "damaged": 9_000_001, "linked": 70_000, "tagged": 70_001}.items():
@@ -69,13 +71,8 @@ def test_a_second_get_of_a_folder_fetches_only_what_is_not_right(federation: Fed
 
 
 @pytest.mark.long
-def test_small_copies_that_stay_need_no_ticket(
-    federation: Federation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_small_copies_that_stay_need_no_ticket(alice, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their content would come with it."""
-    alice = federation.found("alice")
-    alice.start()
-    alice.ok("datastore", "create", "/media")
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.mkdir()
     for name in "ab":
