@@ -37,7 +37,7 @@ from collective.wire import control_pb2
 
 RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a coordinator answers few
 REGISTER_SECONDS = 60.0  # at the latest; a lost connection to the coordinator is noticed at once
-UNWATCHED_SECONDS = 10.0  # the same without a connection
+POLL_SECONDS = 10.0  # between registrations by gRPC, where no connection shows that the coordinator has restarted
 RETRY_SECONDS = 0.3
 PATIENCE_SECONDS = 5.0  # a coordinator that starts at the same time is no news
 TIMEOUT_SECONDS = 3.0
@@ -99,7 +99,7 @@ class Registration:
                     self._report("node.not_reachable", f"its coordinator cannot reach it at {host}", hint)
             registered = True
             if connection is None:
-                await asyncio.sleep(UNWATCHED_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
                 continue
             try:
                 await is_set_within(connection.closed, REGISTER_SECONDS)

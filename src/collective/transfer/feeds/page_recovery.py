@@ -29,7 +29,7 @@ VERSIONS_PER_SLICE = 64  # some 10 ms
 VERSIONS_PER_PORTION = 1024  # the window of calls begins anew for each
 LISTED_CHUNK_BYTES = 70  # id, size and key
 PAUSE_SECONDS = 30.0  # between two rounds …
-RETRIES_PER_SECOND = 250  # … or longer, so that versions of an absent holder take a tenth of a core at most
+RETRIES_PER_SECOND = 250  # … or longer, which limits the processor time for the versions of an absent holder
 _Wanted = tuple[Version, list[bytes]]  # with the names of its missing pages
 
 

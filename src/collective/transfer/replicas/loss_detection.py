@@ -49,7 +49,8 @@ class _Comparison:
     listing: ChunkIndex | None = None  # of all nodes, during a round
     checked: Counter[bytes] = field(default_factory=Counter)  # placed versions that were compared, by DataStore
     is_complete: bool = False  # a round came to its end
-    pages_wanted: int = 0  # the catalogue's count when a version first counted as whole for want of its pages; else 0
+    pages_wanted: int = 0
+    """Open requests for pages when the first version could not be compared because it lacked them; else 0."""
 
 
 @dataclass
