@@ -49,7 +49,7 @@ from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
-from collective.transfer.replicas import sender
+from collective.transfer.replicas import forwarding, sender
 from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.rebalancing import Rebalancer
@@ -808,6 +808,12 @@ async def test_a_full_host_gets_few_offers_and_all_copies_soon_after_it_has_room
     assert copies_to_send(alice) == []
 
 
+@pytest.fixture
+def made_up_chunk_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarding, "_verified_copy", lambda id_, encrypted: encrypted)
+
+
+@pytest.mark.usefixtures("made_up_chunk_ids")
 async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -819,7 +825,7 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
     store = AsyncMock(side_effect=Unreachable("node-01 does not answer"))
     with pytest.raises(Unreachable, match=r"^node-01"):
         await anext(world.maker().remote.bring(film, pages, chunks_of_pages(pages), store))
-    recipient = AsyncMock(send=store, present=AsyncMock(return_value=set()))
+    recipient = AsyncMock(send_many=store, present=AsyncMock(return_value=set()))
     monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", Mock(return_value=recipient))
     forwarded = [Forwarded(film, pages, chunks_of_pages(pages))], control_pb2.OfferCopyReply()
     with pytest.raises(Unreachable, match=r"^node-01"):
@@ -830,6 +836,7 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
 
 
 @pytest.mark.parametrize(("bytes_per_second", "group_files"), [(10**7, 32), (30_000, 13)])
+@pytest.mark.usefixtures("made_up_chunk_ids")
 async def test_small_files_are_forwarded_in_groups_over_one_connection(
     world: World, monkeypatch: pytest.MonkeyPatch, bytes_per_second: int, group_files: int
 ) -> None:
@@ -843,7 +850,7 @@ async def test_small_files_are_forwarded_in_groups_over_one_connection(
         await asyncio.sleep(0)
         at_once.append(len(running))
         world.federation.clock.advance(20_000 / bytes_per_second)
-        await store(chunks[0][0], b"")
+        await store(chunks[0][0], bytes(20_000))
         running.remove(version)
         yield 20_000
 
@@ -851,7 +858,7 @@ async def test_small_files_are_forwarded_in_groups_over_one_connection(
     connect = Mock(return_value=AsyncMock(present=AsyncMock(return_value={ids[0]})))
     monkeypatch.setattr("collective.transfer.replicas.forwarding.NodeClient", connect)
     assert sum([size async for size in remote.send(files, control_pb2.OfferCopyReply())]) == 69 * 20_000
-    assert [call.args[0] for call in connect.return_value.send.await_args_list] == ids[1:]
+    assert sorted(id_ for call in connect.return_value.send_many.await_args_list for id_ in call.args[0]) == ids[1:]
     assert (connect.call_count, max(at_once)) == (1, group_files)
 
 
@@ -953,6 +960,7 @@ async def test_neither_a_rest_nor_one_stall_keeps_pushes_small(
     assert pushes.call_count <= most_pushes
 
 
+@pytest.mark.usefixtures("made_up_chunk_ids")
 async def test_a_forwarded_film_does_not_outlast_its_ticket(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     store_id, (alice, _, carol), clock = store_of(world), world.federation.catalogs.values(), world.federation.clock
     key, chunks = Ed25519PrivateKey.generate(), [ChunkReference(os.urandom(32), 8 << 20) for _ in range(30)]
@@ -962,15 +970,15 @@ async def test_a_forwarded_film_does_not_outlast_its_ticket(world: World, monkey
     holdings.hold(carol.writer, store_id, versions)
     world.federation.sync()
 
-    async def send(client: NodeClient, id_: bytes, encrypted: memoryview) -> None:
-        clock.advance(len(encrypted) / 125_000)
+    async def send(client: NodeClient, batch: dict[bytes, memoryview]) -> None:
+        clock.advance(sum(map(len, batch.values())) / 125_000)
         if clock.wall() * 1000 >= open_ticket(client._nodes[0]._signed_ticket, key.public_key()).expires_milliseconds:
             raise Refused("the ticket has ended")
-        world.nodes[BOB].chunks.add(id_)
+        world.nodes[BOB].chunks.update(batch)
 
     monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=lambda *wanted, hashes: (0, len(wanted[-1]))))
     monkeypatch.setattr(NodeClient, "present", AsyncMock(return_value=set()))
-    monkeypatch.setattr(NodeClient, "send", send)
+    monkeypatch.setattr(NodeClient, "send_many", send)
     await world.rounds(maker := world.maker(), 1)
     assert maker.reasons == {}
     assert BOB in alice.reader.holders(store_id, versions[0])

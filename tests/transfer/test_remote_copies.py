@@ -6,17 +6,18 @@ import asyncio
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from simulation.loop import VirtualLoop
 
-from collective.core.errors import Corrupt, Unreachable
+from collective.chunks import chunk_id, hash_segments
+from collective.core.errors import Corrupt, Full, Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, ENCRYPTED_SEGMENT_BYTES, ChunkReference, encode_page
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
-from collective.transfer.replicas.forwarding import RemoteCopies
-from collective.wire.control_pb2 import OpenVersionReply
+from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
+from collective.wire.control_pb2 import OfferCopyReply, OpenVersionReply
 
 ID = b"c" * 32
 
@@ -151,3 +152,48 @@ def test_a_broken_stripe_is_reported_and_the_chunk_read_from_the_other_holder(br
     holders.seconds_for(1, 8)
     assert broken in holders.checked
     assert holders.sent_bytes.total() < 11 * CHUNK_SIZE_BYTES
+
+
+class TestForwarding:
+    """Three chunks of a file, which the first holder has broken."""
+
+    @pytest.fixture(autouse=True)
+    def homes(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.chunks = {chunk_id(hash_segments(chunk)): chunk for chunk in (bytes([n]) * 100_000 for n in (1, 2, 3))}
+        self.asked = asyncio.Queue()
+        self.host = AsyncMock(present=AsyncMock(return_value=set()))
+
+        async def read(holder: Holder, id_: bytes, *wanted: Any, **_: bool) -> None:
+            if holder.domain == "whole":
+                wanted[-1][:] = self.chunks[id_]
+                self.asked.put_nowait(id_)
+
+        monkeypatch.setattr(Holder, "read", read)
+        monkeypatch.setattr(RemoteCopies, "holders", Mock(return_value=["broken", "whole"]))
+        monkeypatch.setattr(RemoteCopies, "_client", Mock(return_value=self.host))
+
+    async def forward(self) -> list[int]:
+        sizes = [(id_, len(chunk)) for id_, chunk in self.chunks.items()]
+        file = Forwarded((b"", b""), [encode_page([ChunkReference(*chunk) for chunk in sizes])], sizes)
+        remote = RemoteCopies(SimpleNamespace(clock=Holders()), None, None, None)
+        async with asyncio.timeout(30):
+            return [size async for size in remote.send([file], OfferCopyReply())]
+
+    async def test_the_next_chunk_is_read_while_one_is_sent(self) -> None:
+        read, sent = [], []
+
+        async def send_many(batch: dict[bytes, memoryview]) -> None:
+            while len(read) < min(len(sent) + 2, 3):
+                read.append(await self.asked.get())
+            sent.extend((id_, bytes(chunk)) for id_, chunk in batch.items())
+
+        self.host.send_many = send_many
+        assert await self.forward() == [100_000] * 3
+        assert sent == [*self.chunks.items()]
+
+    async def test_a_full_host_ends_the_reading(self) -> None:
+        self.host.send_many.side_effect = Full("the storage is full")
+        with pytest.raises(Full):
+            await self.forward()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        self.host.aclose.assert_awaited_once()

@@ -8,6 +8,7 @@ what lies on an own node that cannot reach that home.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Set
@@ -20,11 +21,12 @@ from typing import NamedTuple
 from collective.catalog import Catalog
 from collective.catalog.holdings import is_missing_here
 from collective.catalog.retention.surplus_copies import Version
+from collective.chunks import chunk_id, hash_segments
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.core.sizes import MIB, by_size
-from collective.core.tasks import run_all
+from collective.core.tasks import end_all, run_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.transfer.content.fetch_window import MOST_FILES
@@ -207,40 +209,55 @@ class RemoteCopies:
 
     async def send(self, files: Sequence[Forwarded], offer: control_pb2.OfferCopyReply) -> AsyncIterator[int]:
         """Bring chunks to the node that a member named for them, over one connection; yields how many bytes are there,
-        each time more are. Small files go together, as many as take `READ_SECONDS`.
+        each time more are. One batch is read over the downlink while the one before it takes the uplink.
 
         The caller may renew the ticket in `offer` at each yield. Raises: Unreachable (that node), NotFound
         (no holder gives a chunk), Full and others.
         """
-        client, ticket, now = self._client(offer), offer.signed_ticket, self.catalog.clock.monotonic
-
-        async def store(id_: bytes, encrypted: memoryview) -> None:
-            nonlocal client, ticket
-            if ticket != offer.signed_ticket:
-                old, client, ticket = client, self._client(offer), offer.signed_ticket
-                await old.aclose()
-            await client.send(id_, encrypted)
-
-        async def bring_whole(file: Forwarded) -> int:
-            return sum([size_bytes async for size_bytes in self.bring(*file, store)])
-
+        client, ticket = self._client(offer), offer.signed_ticket
+        reading: list[asyncio.Task[dict[bytes, memoryview] | None]] = []
         try:
             there = await client.present(distinct(chunk for file in files for chunk in file.chunks))
-            left, speed = list(_without(files, there)), 0.0
-            while left:
-                most_bytes = min(max(LEAST_GROUP_BYTES, int(speed * READ_SECONDS)), MAX_ENCRYPTED_CHUNK_BYTES)
-                group, began = next(by_size(left, Forwarded.size_bytes, most_bytes, MOST_FILES)), now()
-                del left[: len(group)]
-                if len(group) > 1:
-                    yield sum(await run_all(map(bring_whole, group)))
-                else:
-                    async for size_bytes in self.bring(*group[0], store):
-                        yield size_bytes
-                speed = sum(file.size_bytes() for file in group) / max(now() - began, 1e-6)
+            batches = self._verified_batches(list(_without(files, there)))
+            batch = await anext(batches, None)
+            while batch:
+                reading.append(asyncio.ensure_future(anext(batches, None)))
+                if ticket != offer.signed_ticket:
+                    await client.aclose()
+                    client, ticket = self._client(offer), offer.signed_ticket
+                await client.send_many(batch)
+                yield sum(map(len, batch.values()))
+                batch = await reading.pop()
         except _NoHolder as error:  # about this version: the member may take others
             raise NotFound(error.message) from error
         finally:
+            await end_all(reading)
             await client.aclose()
+
+    async def _verified_batches(self, files: list[Forwarded]) -> AsyncIterator[dict[bytes, memoryview]]:
+        """Encrypted bytes by id: one chunk of a large file, or as many small files as pass in `READ_SECONDS`."""
+        batch, speed, now = dict[bytes, memoryview](), 0.0, self.catalog.clock.monotonic
+
+        async def keep(id_: bytes, encrypted: memoryview) -> None:
+            batch[id_] = await asyncio.to_thread(_verified_copy, id_, encrypted)
+
+        async def bring_whole(file: Forwarded) -> None:
+            async for _ in self.bring(*file, keep):
+                pass
+
+        while files:
+            most_bytes = min(max(LEAST_GROUP_BYTES, int(speed * READ_SECONDS)), MAX_ENCRYPTED_CHUNK_BYTES)
+            group, began = next(by_size(files, Forwarded.size_bytes, most_bytes, MOST_FILES)), now()
+            del files[: len(group)]
+            if len(group) > 1:
+                await run_all(map(bring_whole, group))
+                yield batch
+                batch = {}
+            else:
+                async for _ in self.bring(*group[0], keep):
+                    yield batch
+                    batch = {}
+            speed = sum(file.size_bytes() for file in group) / max(now() - began, 1e-6)
 
     async def relay(
         self,
@@ -277,6 +294,13 @@ class RemoteCopies:
             return connection
 
         return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
+
+
+def _verified_copy(id_: bytes, encrypted: memoryview) -> memoryview:
+    """Raises: Corrupt."""
+    if chunk_id(hash_segments(encrypted)) != id_:
+        raise Corrupt("the bytes of a chunk are not the ones its id names")
+    return memoryview(bytes(encrypted))
 
 
 def _without(files: Sequence[Forwarded], there: Set[bytes]) -> Iterator[Forwarded]:
