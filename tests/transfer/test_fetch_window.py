@@ -24,6 +24,7 @@ class Line:
 
     mbit: float
     lost_at: float = float("inf")
+    latency_seconds: float = 0.12
     received_bytes: int = 0
     free_at: float = 0.0
     longest_seconds: float = 0.0
@@ -37,7 +38,7 @@ class Line:
         began = self.monotonic()
         self.running += 1
         self.at_once.append(self.running)
-        await asyncio.sleep(0.12)
+        await asyncio.sleep(self.latency_seconds)
         if began < self.lost_at:
             self.free_at = max(self.free_at, self.monotonic()) + size_bytes * 8 / (self.mbit * 1e6)
             await asyncio.sleep(self.free_at - self.monotonic())
@@ -60,6 +61,10 @@ def test_the_round_trips_of_small_files_overlap() -> None:
     line = Line(50).carry([20_000] * 200)
     assert max(line.at_once) == MOST_FILES
     assert line.free_at < 1.5
+
+
+def test_small_files_overlap_where_each_takes_longer_than_the_window() -> None:
+    assert Line(50, latency_seconds=1.5).carry([9000] * 200).free_at < 200 * 1.5 / 7
 
 
 def test_memory_is_bounded_on_a_fast_line() -> None:

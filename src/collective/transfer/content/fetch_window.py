@@ -11,10 +11,11 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
 from collective.core.clock import Clock
-from collective.core.sizes import MIB
+from collective.core.sizes import KIB, MIB
 from collective.core.tasks import end_all
 
 WINDOW_SECONDS = 1.0  # a third of the timeout for a ticket, which waits behind these bytes
+LEAST_BYTES = 64 * KIB  # once bytes come: a slow disk or a long round trip looks like a thin line; 1 s at 0.5 Mbit/s
 MOST_FILES = 32  # half of the calls that a connection takes
 MOST_BYTES = 8 * MIB  # the file that begins last may exceed it; its fetch keeps up to 8 MiB more in memory
 FILM_BYTES = 16 * MIB  # such files go one after the other, whatever `least_files` is: a disk would seek between them
@@ -42,7 +43,7 @@ async def fetch_each(
         began, before = clock.monotonic(), received_bytes()
         await fetch(file)
         bytes_per_second = (received_bytes() - before) / max(clock.monotonic() - began, 1e-6)
-        window_bytes = min(bytes_per_second * WINDOW_SECONDS, MOST_BYTES)
+        window_bytes = min(max(bytes_per_second * WINDOW_SECONDS, LEAST_BYTES), MOST_BYTES) if bytes_per_second else 0
 
     def is_full() -> bool:
         limit_bytes = FILM_BYTES if len(running) < least_files else window_bytes
