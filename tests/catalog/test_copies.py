@@ -58,8 +58,7 @@ def test_an_older_version_that_is_placed_on_a_home_does_not_count_before_it_arri
     for catalog in federation.catalogs.values():
         assert catalog.reader.holders(store_id, old) == [ALICE]
         assert catalog.reader.holders(store_id, arrived) == [ALICE, CAROL]
-        own = CAROL if catalog is carol else ALICE
-        assert catalog.reader.first_holders(store_id, [old, arrived, b"?"]) == {old: ALICE, arrived: own}
+        assert catalog.reader.placed_holders(store_id, [old, arrived, b"?"]) == {old: [ALICE], arrived: [ALICE, CAROL]}
     assert [*alice.reader.held_layouts(store_id, [old, arrived])] == sorted([old, arrived])
     assert [*carol.reader.held_layouts(store_id, [old, arrived])] == [arrived]
     assert copies_to_send(alice) == [(store_id, old, CAROL)]

@@ -75,7 +75,8 @@ class ReadSide:
         with one question. Returns those that lie where that is not possible, or in the disk cache."""
         store_id = references[0].store_id
         uncached = [reference.version_id for reference in references if not self.fetcher.has_cached(reference)]
-        holders = self.reader.first_holders(store_id, uncached)
+        placed = self.reader.placed_holders(store_id, uncached)
+        holders = {version_id: self.fetcher.tracker.best_of(domains) for version_id, domains in placed.items()}
         by_holder: dict[str, list[bytes]] = defaultdict(list)
         for version_id, holder in holders.items():
             by_holder[holder].append(version_id)

@@ -552,7 +552,7 @@ class Reader:
     def holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Who holds a version: placed there, and stated; its writer by the entry, or by having it queued here; this
         home also where it keeps a copy that is not placed here."""
-        found = self._placed_holders(store_id, [version_id]).get(version_id, [])
+        found = self.placed_holders(store_id, [version_id]).get(version_id, [])
         kept = "SELECT 1 FROM held WHERE feed_id = ? AND version_id = ?"
         if self.own_domain not in found and self.database.has(kept, store_id, version_id):
             found.append(self.own_domain)
@@ -562,15 +562,10 @@ class Reader:
 
     def held_by_two(self, store_id: bytes, version_ids: Sequence[bytes], ignored: set[str]) -> set[bytes]:
         """Those versions that two members or more, beside the `ignored`, hold as it was placed and stated."""
-        found = self._placed_holders(store_id, version_ids)
+        found = self.placed_holders(store_id, version_ids)
         return {id_ for id_, holders in found.items() if len(set(holders) - ignored) > 1}
 
-    def first_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, str]:
-        """The member to ask for each of these versions: this home where it holds it, else the first that does."""
-        own, found = self.own_domain, self._placed_holders(store_id, version_ids)
-        return {id_: own if own in holders else holders[0] for id_, holders in found.items()}
-
-    def _placed_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, list[str]]:
+    def placed_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, list[str]]:
         """By version, the members on whom it is placed and that hold it, in order."""
         found: dict[bytes, list[str]] = {}
         for version_id, domain in self.database.rows_in(

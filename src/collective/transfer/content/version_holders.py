@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 
 from collective.catalog import VersionReference
@@ -53,6 +53,14 @@ class HolderTracker:
         """Ask this member last for a while, because of `reason`."""
         self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
         self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
+
+    def best_of(self, domains: Sequence[str]) -> str:
+        """Of members with a whole copy: one that has not failed lately; this home, else the fastest."""
+        now = self.clock.monotonic()
+        return min(
+            self.speeds.fastest_first(domains),
+            key=lambda domain: (self.backed_off.get(domain, 0.0) > now, domain != self.own_domain),
+        )
 
     def end_back_off(self, domain: str) -> None:
         """This member has proved faster than the one that was asked instead."""
