@@ -110,3 +110,20 @@ def test_without_a_wal_index_every_question_is_asked(written, monkeypatch):
     reader.close()
     with pytest.raises(sqlite3.ProgrammingError):
         reader.connection().execute("SELECT 1")
+
+
+def test_a_change_reads_the_counters_again_only_after_it_wrote(written, monkeypatch):
+    counters, asked = Reader(written, "alice.media.collective").counters, count_questions(written, monkeypatch)
+    with contextlib.suppress(LookupError), written.change() as connection:
+        assert (counters().queue, counters().queue, len(asked)) == (0, 0, 1)
+        written.execute("SAVEPOINT before")
+        assert counters().queue == 0
+        connection.execute("INSERT OR REPLACE INTO meta VALUES ('staged', 5)")
+        assert counters().queue == 5
+        written.execute("ROLLBACK TO before")
+        assert counters().queue == 0
+        written.set_meta("staged", 6)
+        assert counters().queue == 6
+        raise LookupError
+    with written.change():
+        assert counters().queue == 0

@@ -6,6 +6,7 @@ No proof is signed or sent: each owner's home asks for itself, and keeps what it
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -105,10 +106,9 @@ def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:
     """Bytes of these copies were shown: they count."""
     with writer.database.change():
-        writer.database.execute_many(
-            "DELETE FROM unproven_copies WHERE domain = ? AND feed_id = ? AND version_id = ?",
-            [(domain, *version) for version in versions],
-        )
+        statement = "DELETE FROM unproven_copies WHERE domain = ? AND feed_id = ? AND version_id IN ({})"
+        for store_id, of_store in groupby(versions, lambda version: version[0]):
+            writer.database.execute_in(statement, domain, store_id, ids=[id_ for _, id_ in of_store])
         note_change(writer.database)
 
 

@@ -17,11 +17,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import secrets
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -35,8 +37,10 @@ BUSY_MILLISECONDS = 10_000
 WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, and each commit empties theirs
 WAL_PAGES = 4000  # of 4 KiB, then they go to the file: a large entry changes a page for each hash that it names
 IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
+ROWS_PER_STATEMENT = (128, 16, 1)  # few forms of a statement: SQLite keeps them
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
+_ONE_ROW = re.compile(r"([^?]*VALUES )(\((?:\?, )*\?\))([^?]*)")  # all parameters stand in one row of VALUES
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 
 
@@ -61,6 +65,7 @@ class Database:
         self._writing = open_for_writing(path) if writable else None
         self._writer_thread: int | None = None
         self._read_transactions: list[None] = []  # one item for each that is open, in any thread
+        self._memo: tuple[int, dict[Any, Any]] | None = None  # of the open change, with the count of changed rows
         self._sync_failed = False
 
     def check(self) -> None:
@@ -105,9 +110,13 @@ class Database:
         return reader
 
     def memo(self) -> dict[Any, Any]:
-        """Where to keep what is derived from the queries that follow, until the next commit. Only a
-        `RememberingDatabase` returns the same one twice."""
-        return {}
+        """Where to keep what is derived from the queries that follow, until the tables change. Outside a `change` only
+        a `RememberingDatabase` returns the same one twice."""
+        if self._writing is None or self._writer_thread != threading.get_ident():
+            return {}
+        if self._memo is None or self._memo[0] != self._writing.total_changes:
+            self._memo = self._writing.total_changes, {}
+        return self._memo[1]
 
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         """All rows of a query. Raises: what `database_error` makes of a failure."""
@@ -214,21 +223,35 @@ class Database:
                     raise failure from error
                 raise
             finally:
-                self._writer_thread = None
+                self._writer_thread = self._memo = None
             for finish in self.after_commit:
                 finish()
 
     def execute(self, statement: str, *values: object) -> int:
         """One statement as a `change`; how many rows it changed."""
         if self._writing is not None and self._writer_thread == threading.get_ident():  # spares a nested `change`
+            self._memo = None  # the count of changed rows does not show a ROLLBACK TO
             return self._writing.execute(statement, values).rowcount
         with self.change():
             return self.execute(statement, *values)
 
     def execute_many(self, statement: str, rows: Iterable[Sequence[object]]) -> int:
-        """As `execute`, for each row of values."""
+        """As `execute`, for each row of values in order. A plain `VALUES (?, ?)` takes many rows at once: a statement
+        with triggers copies each page that it changes to a journal of its own (sqlite.org/tempfiles.html, 2.5)."""
         with self.change() as connection:
-            return connection.executemany(statement, rows).rowcount
+            if (parts := _ONE_ROW.fullmatch(statement)) is None:
+                return connection.executemany(statement, rows).rowcount
+            before, row, after = parts.groups()
+            return sum(
+                connection.execute(before + ",".join([row] * len(batch)) + after, [*chain(*batch)]).rowcount
+                for batch in _batches(iter(rows))
+            )
+
+    def execute_in(self, statement: str, *values: object, ids: Sequence[bytes | int]) -> None:
+        """As `execute`, where the last condition is `IN ({})`, for any number of ids."""
+        with self.change() as connection:
+            for batch in _batches(iter(ids)):
+                connection.execute(statement.format(",".join("?" * len(batch))), (*values, *batch))
 
     def meta(self, key: str) -> int | None:
         """The number that the table `meta` has under a key."""
@@ -259,6 +282,14 @@ class Database:
         for name, function in functions.items():
             self._writing.create_function(name, -1, function)
         self._writing.executescript(script)
+
+
+def _batches(items: Iterator[Any]) -> Iterator[list[Any]]:
+    """In order, each of the largest size in `ROWS_PER_STATEMENT` that is left."""
+    for size in ROWS_PER_STATEMENT:
+        while len(batch := list(islice(items, size))) == size:
+            yield batch
+        items = iter(batch)
 
 
 def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connection:

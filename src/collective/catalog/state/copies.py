@@ -18,12 +18,16 @@ def apply_statement(database: Database, domain: str, change: feed_pb2.Holding, o
     """
     check_holding(change)
     key = (change.feed_id, domain)
-    database.execute_many(
+    database.execute_in(
         "INSERT OR IGNORE INTO unproven_copies SELECT x.domain, p.feed_id, p.version_id, NULL FROM examined_members x"
         " JOIN placements p USING (domain) JOIN datastores d ON d.feed_id = p.feed_id AND d.owner = ?1"
-        " WHERE x.domain = ?2 AND p.feed_id = ?3 AND p.version_id = ?4 AND NOT EXISTS (SELECT 1 FROM stated_copies s"
-        " WHERE s.domain = ?2 AND s.feed_id = ?3 AND s.version_id = ?4 AND s.held)",
-        [(own, domain, change.feed_id, version) for version in change.gained_versions if domain != own],
+        " WHERE x.domain = ?2 AND p.feed_id = ?3 AND NOT EXISTS (SELECT 1 FROM stated_copies s"
+        " WHERE s.domain = ?2 AND s.feed_id = ?3 AND s.version_id = p.version_id AND s.held)"
+        " AND p.version_id IN ({})",
+        own,
+        domain,
+        change.feed_id,
+        ids=change.gained_versions if domain != own else (),
     )
     # A copy that was sent and not shown yet is still in the list, where the sender has passed it. When it is lost, the
     # statement puts it at the end.

@@ -70,18 +70,16 @@ def apply_store_public(database: Database, store_id: bytes, public: feed_pb2.Sto
     """Layouts, placements and releases; what hosts see. A layout that no version can have is passed over."""
     layouts = [layout for layout in public.layouts if _is_usable(layout)]
     rows = [
-        (store_id, one.version_id, seq, one.size_bytes, one.SerializeToString(), one.members[0] if one.members else "")
+        (store_id, one.version_id, seq, one.size_bytes, 0, one.SerializeToString(), next(iter(one.members), ""))
         for one in layouts
     ]
-    added = database.execute_many("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", rows)
+    added = database.execute_many("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
     _place(database, store_id, {one.version_id: one.members for one in layouts}, replace=added < len(layouts))
-    for placement in public.placements:
-        if database.has("SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store_id, placement.version_id):
-            _place(database, store_id, {placement.version_id: placement.members}, replace=True)
-    for release in public.releases:
-        database.execute(
-            "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?", store_id, release.version_id
-        )
+    query = "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?"
+    moved = {one.version_id: one.members for one in public.placements if database.has(query, store_id, one.version_id)}
+    _place(database, store_id, moved, replace=True)
+    statement = "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id IN ({})"
+    database.execute_in(statement, store_id, ids=[release.version_id for release in public.releases])
     for pointer in public.snapshots:
         if 0 < pointer.base.seq < seq:
             values = pointer.base.seq, seq, pointer.public_version, pointer.sealed_version, store_id
@@ -108,8 +106,8 @@ def _is_usable(layout: feed_pb2.Layout) -> bool:
 
 def _place(database: Database, store_id: bytes, members: Mapping[bytes, Iterable[str]], *, replace: bool) -> None:
     """Note, by version, who is to hold it. `replace`: some of them were placed before."""
-    for version_id in members if replace else ():
-        database.execute("DELETE FROM placements WHERE feed_id = ? AND version_id = ?", store_id, version_id)
+    if replace:
+        database.execute_in("DELETE FROM placements WHERE feed_id = ? AND version_id IN ({})", store_id, ids=[*members])
     rows = [(store_id, id_, one, rank) for id_ in members for rank, one in enumerate(dict.fromkeys(members[id_]))]
     database.execute_many("INSERT INTO placements VALUES (?, ?, ?, ?)", rows)
 

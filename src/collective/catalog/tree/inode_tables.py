@@ -86,7 +86,7 @@ class InodeTables:
         # what is to be written
         self._created: dict[int, InodeRow] = {}
         self._changed: dict[int, InodeRow] = {}
-        self._statements: list[tuple[str, tuple[object, ...]]] = []  # all else, in order
+        self._statements: dict[str, list[tuple[str, tuple[object, ...]]]] = defaultdict(list)  # all else, by table
 
     def apply(self, operation: feed_pb2.TreeOperation, index: int) -> str:
         """Apply the operation at `index` of the entry; "" or the reason why it was skipped."""
@@ -97,19 +97,19 @@ class InodeTables:
 
     def write(self) -> None:
         """Store what the operations changed."""
-        with self._database.change() as connection:  # a removal is five groups: no nested change for each
-            for statement, alike in groupby(self._statements, itemgetter(0)):
-                connection.executemany(statement, map(itemgetter(1), alike))
+        with self._database.change():
+            for statement, alike in groupby(chain(*self._statements.values()), itemgetter(0)):
+                self._database.execute_many(statement, map(itemgetter(1), alike))
             for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
-                connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
+                self._database.execute_many(statement, [(self._store, *_values(row)) for row in rows.values()])
 
     def changed_inodes(self) -> set[int]:
         """Those that the operations made, changed or removed."""
         return {*self._created, *self._changed, *self._gone, *self._xattrs}
 
-    def _defer(self, statement: str, *values: object) -> None:
-        """Have `write` run a statement, whose first value is the tree's number."""
-        self._statements.append((statement, (self._store, *values)))
+    def _defer(self, table: str, statement: str, *values: object) -> None:
+        """Have `write` run a statement, whose first value is the tree's number. Those of one table keep their order."""
+        self._statements[table].append((statement, (self._store, *values)))
 
     # ------------------------------------------------------------ reading
 
@@ -211,36 +211,36 @@ class InodeTables:
         self._inodes[number], self._gone[number] = None, (parent, name)
         for by_inode in (self._created, self._changed, self._xattrs):
             by_inode.pop(number, None)
-        self._defer("INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
-        self._defer("DELETE FROM inodes WHERE store = ? AND number = ?", number)
-        self._defer("DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
+        self._defer("gone", "INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
+        self._defer("inodes", "DELETE FROM inodes WHERE store = ? AND number = ?", number)
+        self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
 
     def _add_history(self, row: InodeRow, content: bytes | None, *, removed: bool) -> None:
         was = row.number, row.content_change, content, row.version_id, row.size_bytes, row.mtime_ns, row.content_actor
         ended = self._change, self._time_ns, removed
-        self._defer("INSERT OR REPLACE INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", *was, *ended)
+        self._defer("history", "INSERT OR REPLACE INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", *was, *ended)
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
         self._names[parent][name] = number
         self.changed_names.add(name)
         self._given_names[number].append((parent, name))
-        self._defer("INSERT OR REPLACE INTO links VALUES (?, ?, ?, ?)", parent, name, number)
+        self._defer("links", "INSERT OR REPLACE INTO links VALUES (?, ?, ?, ?)", parent, name, number)
 
     def drop_name(self, parent: int, name: bytes) -> None:
         self._names[parent][name] = None
         self.changed_names.add(name)
-        self._defer("DELETE FROM links WHERE store = ? AND parent = ? AND name = ?", parent, name)
+        self._defer("links", "DELETE FROM links WHERE store = ? AND parent = ? AND name = ?", parent, name)
 
     def set_xattr(self, number: int, name: bytes, value: bytes | None) -> None:
         self._xattrs[number][name] = value
         if value is None:
-            self._defer("DELETE FROM xattrs WHERE store = ? AND inode = ? AND name = ?", number, name)
+            self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ? AND name = ?", number, name)
         else:
-            self._defer("INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", number, name, value)
+            self._defer("xattrs", "INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", number, name, value)
 
     def forget(self, number: int, up_to_change: int) -> None:
         statement = f"DELETE FROM history WHERE {ENDED_UP_TO}"
-        self._defer(statement, bounded(number), min(up_to_change, (1 << 63) - 1))
+        self._defer("history", statement, bounded(number), min(up_to_change, (1 << 63) - 1))
 
 
 def _columns(content: feed_pb2.Content) -> tuple[bytes | None, bytes | None]:

@@ -268,7 +268,7 @@ class ReplicaSender:
                 return
             try:
                 copies = self._readable(worker.member, found, partial(self._postpone, worker))
-                for together in _together(self._second_copies(worker, copies) if may_defer else copies):
+                for together in _together(self._second_copies(worker, found, copies) if may_defer else copies):
                     if await self._deliver(worker, together):
                         worker.silence.reset()
             except Exception:
@@ -276,15 +276,20 @@ class ReplicaSender:
                     heapq.heappush(worker.waiting, (self.catalog.clock.monotonic(), missing.number))
                 raise
 
-    def _second_copies(self, worker: _Worker, copies: Iterable[_Copy]) -> Iterator[_Copy]:
+    def _second_copies(self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]) -> Iterator[_Copy]:
         """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
-        reader = self.catalog.reader
+        reader, version_ids = self.catalog.reader, [missing.version_id for missing in found]
+        held_twice = {
+            store_id: reader.held_by_two(store_id, version_ids, set())
+            for store_id in {missing.store_id for missing in found}
+            if reader.store(store_id).replicas > 2
+        }
         for copy in copies:
             store_id, version_id = copy.missing.store_id, copy.missing.version_id
-            if reader.store(store_id).replicas > 2 and len(worker.deferred) < DEFERRED_AT_MOST:
+            if store_id in held_twice and len(worker.deferred) < DEFERRED_AT_MOST:
                 first = self._first_hosts.get(version_id, worker.member)
                 is_on_its_way = first != worker.member and first not in self.reasons
-                if is_on_its_way or reader.held_by_two(store_id, [version_id], set()):
+                if is_on_its_way or version_id in held_twice[store_id]:
                     worker.deferred.append(copy.missing.number)
                     continue
                 self._first_hosts[version_id] = worker.member
