@@ -10,18 +10,16 @@ import asyncio
 import json
 import os
 import re
-import threading
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TypeVar
 from urllib.parse import urlencode
 
 from collective.catalog import Reader
 from collective.catalog.queries.changed_folders import ChangedFolders
+from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
@@ -34,8 +32,6 @@ MOST_SECONDS = 60.0
 AGAIN_SECONDS = 60.0
 MOST_FOLDERS = 200  # more are replaced by their common ancestor
 NO_TEXT = re.compile("[\ud800-\udfff]")  # what `os.fsdecode` makes of bytes that are not UTF-8
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -54,23 +50,24 @@ class MediaServers:
 
     async def run(self) -> None:
         """Ends by cancellation."""
-        loop = asyncio.get_running_loop()
-        thread = ThreadPoolExecutor(1, "media-servers")  # the only one that uses the reader
-        reader = await loop.run_in_executor(thread, self.open_reader)
+        # The only thread that uses the reader. An unmount does not wait for it: a server that is off takes minutes.
+        thread = DiskThreads(1)
+        reader = await asyncio.wrap_future(thread.submit(self.open_reader))
         try:
             folders = ChangedFolders(reader)
-            await loop.run_in_executor(thread, folders.next)
+            await asyncio.wrap_future(thread.submit(folders.next))
             owed: list[set[str]] = [set() for _ in self.servers]
             while True:
                 await self._gather(has_owed=any(owed))
-                found = await loop.run_in_executor(thread, lambda: set(self._shown(folders)))
+                found = await asyncio.wrap_future(thread.submit(lambda: set(self._shown(folders))))
                 for number, server in enumerate(self.servers):
                     owed[number] |= found
                     if owed[number]:
-                        owed[number] = await _without_waiting(partial(self._tell, server, owed[number]))
+                        telling = thread.submit(partial(self._tell, server, owed[number]))
+                        owed[number] = await asyncio.wrap_future(telling)
         finally:
             thread.submit(reader.close)
-            thread.shutdown(wait=False)
+            thread.close()
 
     async def _gather(self, *, has_owed: bool) -> None:
         """Return some time after a change, or when a server is to be asked again."""
@@ -108,23 +105,6 @@ class MediaServers:
 def reads_mount(server: MediaServerConfig, mountpoint: Path) -> bool:
     """Whether it is to hear of changes in this `real_directory`."""
     return not server.mount or real_directory(Path(server.mount)) == mountpoint
-
-
-def _without_waiting(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Do it in a thread for which a process does not wait when it ends: a server that is off keeps it for minutes, and
-    with it an unmount."""
-    result: Future[T] = Future()
-
-    def run() -> None:
-        if not result.set_running_or_notify_cancel():
-            return
-        try:
-            result.set_result(work())
-        except BaseException as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="media-server", daemon=True).start()
-    return asyncio.wrap_future(result)
 
 
 def _as_text(folder: str) -> str:
