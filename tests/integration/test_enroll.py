@@ -19,7 +19,6 @@ from collective.daemon import joining
 from collective.daemon.coordinator_search import CoordinatorSearch, open_remote_control
 from collective.daemon.home import Home as HomeFiles
 from collective.daemon.runtime import SystemClock
-from collective.net.dns import ServiceRecords
 from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.timeout(300)
@@ -174,7 +173,7 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
     ((domain, endpoints),) = laptop.saved_peers().items()
     announced = AsyncMock(return_value=[endpoint.grpc for endpoint in endpoints])
     monkeypatch.setattr(CoordinatorSearch, "_announced", announced)
-    monkeypatch.setattr(ServiceRecords, "places", lookup := AsyncMock(return_value=[]))
+    monkeypatch.setattr("collective.daemon.coordinator_search.places_in_dns", lookup := AsyncMock(return_value=[]))
     for dns, searches, lookups in ("true", 0, 0), ("true", 1, 1), ("false", 2, 1):
         monkeypatch.setenv("DNS_DISCOVERY_ENABLED", dns)
         async with open_remote_control(laptop, "laptop", SystemClock()) as calls:

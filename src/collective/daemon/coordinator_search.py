@@ -21,7 +21,7 @@ from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import output_of
 from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT
-from collective.net.dns import ServiceRecords
+from collective.net.dns import places_in_dns
 from collective.net.endpoints import parse_host_port
 from collective.net.racing import first_to_succeed, open_socket
 
@@ -61,7 +61,7 @@ class CoordinatorSearch:
         found = [*last_places, *await self._announced()]
         with contextlib.suppress(Misconfigured):
             if Home(self.home.path).config().network.dns:
-                found += await ServiceRecords().places(self.domain)
+                found += await places_in_dns(self.domain)
         return list(dict.fromkeys(found))
 
     async def _announced(self) -> list[str]:

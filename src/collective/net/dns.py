@@ -9,65 +9,40 @@ Hosts are looked up (A, AAAA, /etc/hosts) by the home that dials them. Source: R
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from collective.core.errors import Misconfigured
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 
-if TYPE_CHECKING:
-    from dns.resolver import Resolver
-
-TURNS = 2
+TIMEOUT_SECONDS = 1.0  # a server that is silent for so long is left for the next
+TURNS = 2  # of each server, in case a packet is lost
 MAX_SERVERS = 3  # waited for; a machine has no more (resolv.conf)
 MAX_RECORDS = 64  # looked at in one answer; it may have come from anywhere
 
 
-@dataclass(frozen=True)
-class ServiceRecords:
-    """`servers` are addresses of DNS servers, asked at `port`; without any this machine's own are (resolv.conf).
+async def places_in_dns(domain: str) -> list[str]:
+    """HOST:PORT of gRPC ports, by priority, then weight. A DNS that does not answer knows of no record."""
+    return await asyncio.to_thread(_look_up, domain)  # an answer of 58 KB took 100 ms to read
 
-    One that says nothing for `timeout_seconds` is left for the next; all have two turns, in case a packet is lost.
-    """
 
-    servers: Sequence[str] = ()
-    port: int = 53
-    timeout_seconds: float = 1.0
+def _look_up(domain: str) -> list[str]:
+    # few homes are looked for by DNS, and loading it is a fifteenth of a coordinator's start
+    from dns.exception import DNSException
+    from dns.rdtypes.IN.SRV import SRV
+    from dns.resolver import Resolver
 
-    async def places(self, domain: str) -> list[str]:
-        """HOST:PORT of gRPC ports, by priority, then weight. A DNS that does not answer knows of no record."""
-        return await asyncio.to_thread(self._look_up, domain)  # an answer of 58 KB took 100 ms to read
-
-    def _look_up(self, domain: str) -> list[str]:
-        # few homes are looked for by DNS, and loading it is a fifteenth of a coordinator's start
-        from dns.exception import DNSException
-        from dns.rdtypes.IN.SRV import SRV
-
-        try:
-            resolver = self._resolver()
-            resolver.timeout = self.timeout_seconds
-            lifetime = TURNS * self.timeout_seconds * len(resolver.nameservers[:MAX_SERVERS])
-            answer = resolver.resolve(f"_collective._tcp.{domain}.", "SRV", lifetime=lifetime, raise_on_no_answer=False)
-            records = [record for record in list(answer)[:MAX_RECORDS] if isinstance(record, SRV)]
-        except (DNSException, OSError):
-            records = []
-        if not records:
-            return [f"{domain}:{DEFAULT_PORT}"]
-        records.sort(key=lambda record: (record.priority, -record.weight))
-        named = [f"{record.target.to_text(omit_final_dot=True)}:{record.port}" for record in records]
-        return [place for place in named if _is_place(place)]
-
-    def _resolver(self) -> Resolver:
-        """Made anew each time: another network has other servers."""
-        from dns.resolver import Resolver
-
-        if not self.servers:
-            return Resolver()
-        resolver = Resolver(configure=False)
-        resolver.nameservers = list(self.servers)
-        resolver.port = self.port
-        return resolver
+    try:
+        resolver = Resolver()  # made anew each time: another network has other servers
+        resolver.timeout = TIMEOUT_SECONDS
+        lifetime = TURNS * TIMEOUT_SECONDS * len(resolver.nameservers[:MAX_SERVERS])
+        answer = resolver.resolve(f"_collective._tcp.{domain}.", "SRV", lifetime=lifetime, raise_on_no_answer=False)
+        records = [record for record in list(answer)[:MAX_RECORDS] if isinstance(record, SRV)]
+    except (DNSException, OSError):
+        records = []
+    if not records:
+        return [f"{domain}:{DEFAULT_PORT}"]
+    records.sort(key=lambda record: (record.priority, -record.weight))
+    named = [f"{record.target.to_text(omit_final_dot=True)}:{record.port}" for record in records]
+    return [place for place in named if _is_place(place)]
 
 
 def _is_place(text: str) -> bool:

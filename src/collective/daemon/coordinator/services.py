@@ -23,7 +23,7 @@ from collective.mount.journal.directory import journals_bytes, unfinished_journa
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
 from collective.net.data.responses import DataHandler
-from collective.net.dns import ServiceRecords
+from collective.net.dns import places_in_dns
 from collective.net.processor import lacks_aes
 from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.content.ticket_client import RpcTicketProvider
@@ -58,7 +58,7 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
     federation, keys = context.config.federation, context.home_keys.keys
     bootstrap = [parse_address(text).domain for text in context.config.coordinator.bootstrap_peers]
     profile = WAN if context.settings.open_ports or context.peer_directory.spans_networks(context.endpoints) else LAN
-    dns = [("direct", ServiceRecords().places)] if context.config.network.dns else []
+    dns = [("direct", places_in_dns)] if context.config.network.dns else []
     parts = GossipParts(
         catalog=context.catalog,
         coordinators=context.coordinators,
