@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import socket
 import sys
 from collections.abc import Sequence
@@ -29,7 +28,7 @@ from collective.daemon.joining import (
 from collective.daemon.mdns import find_homes
 from collective.daemon.runtime import SystemClock, run
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
-from collective.net.endpoints import DEFAULT_PORT, parse_host_port
+from collective.net.endpoints import DEFAULT_PORT, numeric_address, parse_host_port
 from collective.net.port_mapping.public import is_public
 from collective.wire import admission_pb2
 
@@ -125,11 +124,7 @@ def _search(purpose: str, *, asks: bool) -> list[str]:
 def _is_near(place: str) -> bool:
     """Whether a place is in a home network, so that no router stands before it."""
     host, _ = parse_host_port(place, DEFAULT_PORT + 1)
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost"
-    return not is_public(host)
+    return not is_public(host) if numeric_address(host) else host == "localhost"
 
 
 def _show(offer: Offer) -> None:

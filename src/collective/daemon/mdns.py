@@ -37,8 +37,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.daemon.own_addresses import Address, NetworkNews, uplink_names
-from collective.net.endpoints import LAST_PORT, join_host_port
+from collective.daemon.own_addresses import NetworkNews, uplink_names
+from collective.net.endpoints import EVERYWHERE, LAST_PORT, Address, is_loopback, join_host_port, numeric_address
 
 SERVICE = "_collective._tcp.local."
 INSTANCE_CONTEXT = "collective 2026 mdns instance 1"
@@ -58,18 +58,7 @@ MAX_HOMES = 16
 
 def is_wanted(configured: bool | None, host: str) -> bool:
     """Whether to announce a home that listens on `host`: as configured, else when others can reach it there."""
-    if configured is not None:
-        return configured
-    return not ipaddress.ip_address(host).is_loopback if _is_address(host) else host != "localhost"
-
-
-def _is_address(host: str) -> bool:
-    """Whether it is one, rather than a name."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
+    return not is_loopback(host) if configured is None else configured
 
 
 class LocalDiscovery:
@@ -190,7 +179,7 @@ async def _address_changed(host: str, here: list[Interface]) -> None:
             await sleep_about(LOOK_SECONDS)
             if (news.came() or is_due) and own_interfaces(host) != here:
                 return
-            is_due = not _is_address(host)  # what a name stands for changes without news
+            is_due = not numeric_address(host)  # what a name stands for changes without news
 
 
 class _Answers(RecordUpdateListener):
@@ -231,7 +220,7 @@ def own_interfaces(host: str) -> list[Interface]:
         rank = 0 if adapter.nice_name in uplinks else 1 if hardware else 2
         found = (_interface(address) for address in adapter.ips)
         ranks |= {interface: rank for interface in found if not _means_nothing_elsewhere(interface.ip)}
-    if host not in ("0.0.0.0", "::"):
+    if host not in EVERYWHERE:
         resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         named = {ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in resolved}
         known = {interface: rank for interface, rank in ranks.items() if interface.ip in named}

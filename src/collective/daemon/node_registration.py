@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import math
 import socket
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,7 +27,7 @@ from collective.identity.certificates import parse_certificate
 from collective.identity.renewal import take_authorities
 from collective.net.calls import REGISTER_NODE
 from collective.net.data.connection import DataConnection
-from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
+from collective.net.endpoints import EVERYWHERE, is_loopback, join_host_port, parse_host_port
 from collective.net.listeners import own_address_towards
 from collective.net.racing import first_to_succeed
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -205,14 +204,14 @@ def _published_data_address(host: str, port: int, coordinator: str) -> str:
         return join_host_port(host, port)
     coordinator_host, coordinator_port = parse_host_port(coordinator)
     seen = own_address_towards(coordinator_host, coordinator_port)
-    if seen is None or ipaddress.ip_address(seen).is_loopback:
+    if seen is None or is_loopback(seen):
         seen = host
     return join_host_port(seen, port)
 
 
 def _is_hidden_from(host: str, coordinator: str) -> bool:
     """Whether a node that listens on `host` cannot be dialled, since its coordinator is on another machine."""
-    if not (host == "localhost" or host.startswith("127.") or host == "::1"):
+    if not is_loopback(host):
         return False
     name, port = parse_host_port(coordinator)
     seen = own_address_towards(name, port)

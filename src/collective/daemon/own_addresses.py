@@ -12,17 +12,15 @@ import ifaddr
 
 from collective.core.full_seconds import sleep_about
 from collective.core.whole_files import text_or_empty
+from collective.net.endpoints import EVERYWHERE, Address, kind_of_address
 
 LOOK_SECONDS = 10.0
 MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
-SHARED_ADDRESSES = ipaddress.ip_network("100.64.0.0/10")  # RFC 6598; what Tailscale gives out
 TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its own, as WireGuard has
 INTERFACES = Path("/sys/class/net")
 GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400  # links, addresses and routes of both families; linux/rtnetlink.h, RTMGRP_*
 MOST_MESSAGES = 64  # read in one look; those that are left are news at the next
 MESSAGE_BYTES = 16  # their headers: the caller looks up what changed
-
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def own_addresses(host: str) -> list[tuple[str, str]]:
@@ -38,7 +36,7 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
         for address in (ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for ip in adapter.ips)
         if not (address.is_loopback or address.is_link_local)
     ]
-    if host not in ("0.0.0.0", "::"):
+    if host not in EVERYWHERE:
         found = [(kind, address) for kind, address in found if str(address) == host]
     old = [(kind, address) for kind, address in found if address.version == 4]
     return [(kind, str(address)) for kind, address in (old or found)[:MAX_ADDRESSES]]
@@ -63,9 +61,7 @@ async def watch_addresses(changed: Callable[[], None]) -> None:
 
 def _type_of(address: Address, adapter: str) -> str:
     is_tunnel = text_or_empty(INTERFACES / adapter / "type").strip() == TUNNEL  # "": it went away this moment
-    if is_tunnel or (address.version == 4 and address in SHARED_ADDRESSES):
-        return "vpn"
-    return "lan" if address.is_private else "direct"
+    return "vpn" if is_tunnel else kind_of_address(str(address))
 
 
 def uplink_names() -> set[str]:

@@ -19,6 +19,7 @@ from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
+from collective.net.endpoints import numeric_address
 from collective.net.listeners import accept_from, open_listeners
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
@@ -119,9 +120,7 @@ class Acceptor:
 
 def network_of(address: str) -> str:
     """Whom an address belongs to: of IPv6 the /64, which one household has to itself."""
-    try:
-        parsed = ipaddress.ip_address(address.partition("%")[0])
-    except ValueError:
+    if (parsed := numeric_address(address.partition("%")[0])) is None:
         return address
     if isinstance(parsed, ipaddress.IPv4Address):
         return str(parsed)

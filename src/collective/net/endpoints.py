@@ -20,6 +20,12 @@ _PORT = re.compile(r"[0-9]{1,9}")  # members tell endpoints too: int() does not 
 _PUNCTUATION = re.compile(r"[^\w.-]")  # curly quotes and the like, which IDNA takes for letters
 _PLACE_HINT = "write it as 192.168.1.10:8001, home.example.org:8001 or [fd00::1]:8001"
 _ENDPOINT_HINT = "write it as lan:192.168.1.10:8001, its type one of lan, direct and vpn"
+VPN_NETWORKS = (
+    ipaddress.ip_network("100.64.0.0/10"),  # RFC 6598; what Tailscale gives out
+    ipaddress.ip_network("fd7a:115c:a1e0::/48"),  # Tailscale's own IPv6
+)
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +87,28 @@ def _host(text: str) -> str:
         return ""
     is_name = _HOST_NAME.fullmatch(name) and len(name) <= MAX_HOST_NAME_BYTES
     return name if is_name and not _PUNCTUATION.search(text) else ""
+
+
+def numeric_address(host: str) -> Address | None:
+    """None for a name."""
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine reaches a server that listens there."""
+    address = numeric_address(host)
+    return address.is_loopback if address else host == "localhost"
+
+
+def kind_of_address(host: str) -> str:
+    """What an address looks like when its kind was not reported: vpn, lan or direct, which is also every name."""
+    address = numeric_address(host.strip("[]"))
+    if address and any(address in network for network in VPN_NETWORKS):
+        return "vpn"
+    return "lan" if address and address.is_private else "direct"
 
 
 def reached_from_here(host: str, port: int) -> str:

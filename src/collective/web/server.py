@@ -7,7 +7,6 @@ Metrics and dashboard have modules of their own, which add their routes here. Ev
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import socket
 from collections.abc import Set
 
@@ -16,6 +15,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from collective.core.disk_errors import is_shortage, unexpected_error
 from collective.core.errors import CollectiveError, codes_of
+from collective.net.endpoints import numeric_address
 from collective.web.dashboard.pages import add_dashboard
 from collective.web.metrics import add_metrics
 from collective.web.sources import StatusSources
@@ -76,13 +76,7 @@ def is_own_name(host: str, names: Set[str]) -> bool:
             return False
     else:
         name = name.partition(":")[0]
-    if name == "localhost" or (name and name in names):
-        return True
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
+    return bool(name) and (name == "localhost" or name in names or numeric_address(name) is not None)
 
 
 def _add_probes(application: web.Application, sources: StatusSources) -> None:

@@ -17,11 +17,10 @@ from collective.daemon.config import CoordinatorConfig, config_warnings
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
 from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.daemon.home import Home
-from collective.daemon.mdns import is_wanted
 from collective.health import Finding
 from collective.health.expected_absence import parse_machine_names
 from collective.identity import load_certificate
-from collective.net.endpoints import parse_host_port
+from collective.net.endpoints import is_loopback, parse_host_port
 
 
 @dataclass
@@ -127,8 +126,8 @@ def _differs_from(root: x509.Certificate, named: str) -> str:
 def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> list[str]:
     """A warning when others are given addresses outside of this machine, and it listens on loopback alone."""
     endpoints = context.config.network.endpoints or ()
-    advertised = [end.address for end in endpoints if is_wanted(None, parse_host_port(end.address)[0])]
-    if not advertised or is_wanted(None, parse_host_port(settings.listen)[0]):
+    advertised = [end.address for end in endpoints if not is_loopback(parse_host_port(end.address)[0])]
+    if not advertised or not is_loopback(parse_host_port(settings.listen)[0]):
         return []
     return [
         f"other members call {advertised[0]} (network.endpoints), but this home listens on {settings.listen}"

@@ -31,7 +31,7 @@ from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
-from collective.net.endpoints import join_host_port, parse_host_port, reached_from_here
+from collective.net.endpoints import is_loopback, join_host_port, parse_host_port, reached_from_here
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
 from collective.transfer.nodes.record import EmbeddedNode
@@ -171,7 +171,7 @@ def _network_jobs(parts: CoordinatorServices, server: DataServer, here: feed_pb2
         own_ports[lane_pb2.LINE_NODE] = reached_from_here(node_host, node_port)
         if node_port and node_host != "127.0.0.1":
             to_open.append(node_port)  # it is faster to read from than its coordinator
-    if not settings.open_ports and all(end.type == "lan" for end in context.endpoints) and is_wanted(None, host):
+    if not settings.open_ports and all(end.type == "lan" for end in context.endpoints) and not is_loopback(host):
         hint = "--open-ports has the router open this home's ports; or forward them there"
         context.observer.warning("outside.not_reachable", reason="only this network's addresses are known", hint=hint)
     yield parts.inbound.run(to_open if settings.open_ports else [], own_ports, server)

@@ -6,37 +6,22 @@ and host, else from its address.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.clock import Clock
+from collective.net.endpoints import kind_of_address
 from collective.net.paths.choice import Path, PathChoice, PathRules, PathView
 from collective.net.paths.connector import LOCAL_PROXY, Connector, indirect_kind
 
 KNOWN_SECONDS = 1.0
-VPN_NETWORKS = (
-    ipaddress.ip_network("100.64.0.0/10"),  # RFC 6598; what Tailscale gives out
-    ipaddress.ip_network("fd7a:115c:a1e0::/48"),  # Tailscale's own IPv6
-)
 
 
 def host_of(place: str) -> str:
     """The host of HOST:PORT; an indirect place counts as its own host."""
     return place if indirect_kind(place) else place.rpartition(":")[0]
-
-
-def kind_of_address(host: str) -> str:
-    """What an address looks like when its kind was not reported: vpn, lan or direct."""
-    try:
-        address = ipaddress.ip_address(host.strip("[]"))
-    except ValueError:
-        return "direct"  # a name
-    if any(address in network for network in VPN_NETWORKS if network.version == address.version):
-        return "vpn"
-    return "lan" if address.is_private else "direct"
 
 
 @dataclass

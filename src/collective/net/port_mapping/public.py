@@ -6,6 +6,8 @@ import ipaddress
 from collections import Counter
 from collections.abc import Mapping
 
+from collective.net.endpoints import numeric_address
+
 INNER_NETWORKS = tuple(
     map(
         ipaddress.ip_network,
@@ -26,9 +28,7 @@ GLOBAL_UNICAST = ipaddress.ip_network("2000::/3")
 
 def is_public(text: str) -> bool:
     """Whether an address can be reached from everywhere, unlike those of home networks, provider NAT and VPNs."""
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
+    if (address := numeric_address(text)) is None:
         return False
     if isinstance(address, ipaddress.IPv6Address):
         return address in GLOBAL_UNICAST

@@ -25,9 +25,9 @@ from collective.net.calls import BodyMethod, PeerMethod
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES
-from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
+from collective.net.endpoints import EVERYWHERE, join_host_port, kind_of_address, parse_host_port
 from collective.net.paths.connector import indirect_kind, no_answer
-from collective.net.paths.table import PathTable, host_of, kind_of_address
+from collective.net.paths.table import PathTable, host_of
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import INDIRECT_KINDS, is_indirect
