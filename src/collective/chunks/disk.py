@@ -40,6 +40,7 @@ from collective.chunks.heads import FeedHeads
 from collective.chunks.quarantine import Quarantine
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.file_locks import is_locked
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import Branch, branches_of, room_bytes
 from collective.core.whole_files import sync_folder, text_or_empty
@@ -427,13 +428,8 @@ def _make_subfolders(place: Path) -> None:
 
 def is_served(directory: Path) -> bool:
     """Whether a node that runs now has its disk there."""
-    try:
-        with (directory / MARKER).open("rb") as marker:
-            fcntl.flock(marker, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        pass
+    with contextlib.suppress(OSError):
+        return is_locked(directory / MARKER)
     return False
 
 

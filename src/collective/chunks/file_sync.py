@@ -13,6 +13,8 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from collective.core.system_calls import checked
+
 SYNCS_AT_ONCE = 16  # they share commits of the journal below
 
 # f_type of file systems whose syncfs waits for the disk; of others it is not believed. Source: linux/magic.h, statfs(2)
@@ -37,9 +39,7 @@ _STATFS_BYTES = 512  # more than any struct statfs has
 def syncs_as_one(descriptor: int) -> bool:
     """Whether `sync_file_system` makes durable what was written to the file system of a descriptor. Raises: OSError."""
     figures = ctypes.create_string_buffer(_STATFS_BYTES)
-    if _LIBC.fstatfs(descriptor, figures) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    checked(_LIBC.fstatfs(descriptor, figures))
     return ctypes.c_long.from_buffer(figures).value & 0xFFFFFFFF in _SYNCED_AS_ONE  # f_type is the first field
 
 
@@ -48,9 +48,7 @@ def sync_file_system(descriptor: int) -> None:
 
     Since Linux 5.8 it also tells of write-back errors since the descriptor was opened.
     """
-    if _LIBC.syncfs(descriptor) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+    checked(_LIBC.syncfs(descriptor))
 
 
 def sync_everything(descriptor: int) -> None:

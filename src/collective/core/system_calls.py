@@ -15,15 +15,16 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 def memfd_create(name: str) -> int:
     """The descriptor of a new anonymous file in memory, closed on exec. Raises: OSError."""
-    return _checked(_LIBC.memfd_create(name.encode(), MFD_CLOEXEC))
+    return checked(_LIBC.memfd_create(name.encode(), MFD_CLOEXEC))
 
 
 def pidfd_open(pid: int) -> int:
     """A descriptor that becomes readable when the process has ended. Raises: ProcessLookupError, OSError."""
-    return _checked(_LIBC.syscall(ctypes.c_long(SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0)))
+    return checked(_LIBC.syscall(ctypes.c_long(SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0)))
 
 
-def _checked(result: int) -> int:
+def checked(result: int) -> int:
+    """What a C library that was loaded with `use_errno` has just returned. Raises: OSError."""
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

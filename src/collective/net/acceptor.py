@@ -20,7 +20,7 @@ from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.endpoints import numeric_address
-from collective.net.listeners import accept_from, open_listeners
+from collective.net.listeners import accept_from, open_listeners, until_readable
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
 GREETINGS_OF_ONE_NETWORK = 128  # ten homes behind one address that all begin anew have fewer
@@ -101,7 +101,7 @@ class Acceptor:
     async def _run(self, arrived: socket.socket, address: str) -> None:
         try:
             async with asyncio.timeout(self._seconds):
-                await _readable(arrived)
+                await until_readable(arrived)
                 if not arrived.recv(1, socket.MSG_PEEK):  # a port probe
                     arrived.close()
                     return
@@ -127,13 +127,3 @@ def network_of(address: str) -> str:
     if parsed.ipv4_mapped:
         return str(parsed.ipv4_mapped)
     return str(ipaddress.ip_network((parsed, 64), strict=False))
-
-
-async def _readable(connection: socket.socket) -> None:
-    """Wait for the first byte, or the end."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(connection.fileno(), ready.set)
-    try:
-        await ready.wait()
-    finally:
-        loop.remove_reader(connection.fileno())

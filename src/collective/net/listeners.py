@@ -92,6 +92,16 @@ async def accept_from(
             take(arrived, str(peer[0]))
 
 
+async def until_readable(connection: socket.socket) -> None:
+    """Wait for the first byte or the end; on a listening socket, for a caller."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection.fileno(), ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(connection.fileno())
+
+
 def _listen_error(error: OSError, host: str, port: int) -> CollectiveError:
     """What to tell the owner of this machine when `host:port` cannot be listened on."""
     where = join_host_port(host, port)

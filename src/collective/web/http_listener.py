@@ -18,6 +18,7 @@ from collective.core.errors import Conflict, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import end_all
 from collective.net.endpoints import join_host_port, parse_host_port
+from collective.net.listeners import until_readable
 from collective.web.sources import StatusSources
 
 DEFAULT_HTTP_PORT = 9090
@@ -60,12 +61,7 @@ async def listen_http(
 
 
 async def _serve(listening: socket.socket, sources: StatusSources, names: Set[str], observer: Observer) -> None:
-    loop, visited = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(listening, visited.set)
-    try:
-        await visited.wait()
-    finally:
-        loop.remove_reader(listening)
+    await until_readable(listening)
     pause = Backoff(FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS)
     while True:
         try:

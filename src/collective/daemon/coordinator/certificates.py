@@ -12,16 +12,16 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
-from google.protobuf.message import DecodeError
 
 from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import format_span
 from collective.daemon.certificates import LOOK_SECONDS, SKEW_SECONDS, until_next_look
@@ -30,6 +30,7 @@ from collective.health.finding import Finding
 from collective.identity import Credentials, RootAuthority, TrustStore, load_certificate, renew_all
 from collective.identity.renewal import renew_authorities, take_authorities
 from collective.net.data.guests import ask_first_as_guest
+from collective.net.decoding import decoded
 from collective.net.endpoints import parse_host_port
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.peers.directory import PeerDirectory
@@ -150,8 +151,9 @@ class Certificates:
     async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
         places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]
         question = admission_pb2.GuestRequest(authorities=self.catalog.own_domain).SerializeToString()
+        read = partial(decoded, admission_pb2.GuestReply)  # earlier versions answer with the time and an error
         try:
-            reply = await ask_first_as_guest(places, question, _read, (Unreachable,))
+            reply = await ask_first_as_guest(places, question, read, (Unreachable, Corrupt))
         except CollectiveError:
             return
         ahead = self.clock.wall() - reply.wall_milliseconds / 1000
@@ -177,11 +179,3 @@ class Certificates:
             if error.message not in self._reported:
                 self.observer.warning("certificate.not_renewed", reason=error.message, hint=error.hint)
             self._reported.add(error.message)
-
-
-def _read(raw: bytes) -> admission_pb2.GuestReply:
-    """Earlier versions answer with the time and an error."""
-    try:
-        return admission_pb2.GuestReply.FromString(raw)
-    except DecodeError as error:
-        raise ValueError("no answer of a coordinator") from error

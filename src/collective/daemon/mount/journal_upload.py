@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from collective.catalog.commit.adopted_queue import adopted_version
+from collective.chunks.disk import BOOT_ID
 from collective.core.clock import Clock
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
@@ -28,7 +29,6 @@ from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
 TELL_SECONDS = 1.0  # how old what is reported of a journal may be
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 REPEATED_EVENTS = (  # during an outage, with each retry or for each file
     "fetch.holder_left",
     "journal.full",

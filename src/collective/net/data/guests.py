@@ -132,7 +132,7 @@ async def ask_first_as_guest(
     elsewhere: tuple[type[CollectiveError], ...],
 ) -> Answer:
     """What `read` makes of the answer at the place that connects first. Only when that one or `read` has failed with an
-    error of the kinds `elsewhere`, or `read` with a ValueError, is another one asked.
+    error of the kinds `elsewhere` is another one asked.
 
     Raises: what the last one that was asked failed with; when none could be, why the first cannot be reached.
     """
@@ -149,8 +149,6 @@ async def ask_first_as_guest(
             return read(await connection.ask(question))
         except elsewhere as error:
             failure = error
-        except ValueError:
-            failure = Corrupt(f"{_home_at(*connection.place)} does not answer as a coordinator does")
     raise failure or Unreachable("no address of a home that could be asked is known")
 
 
