@@ -318,7 +318,7 @@ async def test_a_store_that_is_empty_for_a_while_takes_nothing_and_loses_nothing
     store = world.open()
     chunk, other = make_chunk(1, 1000), make_chunk(2, 1000)
     await store.put(chunk.id, chunk.encrypted)
-    paths = [*world.names(), f"owner/{store.marker}"]
+    paths = [*world.names(), f"owner/{store.backend.marker}"]
     for path in paths:
         world.objects.rename(path, f"away/{path}")
     for _ in range(2):
@@ -411,10 +411,10 @@ async def test_a_chunk_that_is_offered_again_replaces_its_object_at_once(
         world.objects.put(name, chunk.encrypted[:500], use_multipart=False)
     else:
         world.objects.put(name, bytes(world.objects.head(name)["size"]), use_multipart=False)
-    world.objects.rename(f"owner/{store.marker}", "away")
+    world.objects.rename(f"owner/{store.backend.marker}", "away")
     with pytest.raises(Unreachable, match="lacks this node's marker"):
         store.set_aside_broken([chunk.id])
-    world.objects.rename("away", f"owner/{store.marker}")
+    world.objects.rename("away", f"owner/{store.backend.marker}")
     store.look()
     assert store.has(chunk.id)
     store.set_aside_broken([chunk.id])

@@ -79,7 +79,7 @@ async def test_chunks_are_read_while_the_disk_moves_another(store: ChunkStore, m
 
 async def test_a_read_in_the_event_loop_leaves_the_quarantine_to_a_thread(store: ChunkStore) -> None:
     id_ = await put_random(store)
-    (file,) = store.directory.glob("chunks/*/*")
+    (file,) = store.backend.directory.glob("chunks/*/*")
     file.write_bytes(bytes(file.stat().st_size))
     assert store.read_cached_hashes(id_) is None
     with pytest.raises(Corrupt):
@@ -130,7 +130,7 @@ async def test_chunks_are_written_while_the_disk_lists_a_folder(
         assert wait([puts], 5).done
         return [(failed, 5000)]
 
-    monkeypatch.setattr(store._backend, "is_local", False)
+    monkeypatch.setattr(store.backend, "is_local", False)
     monkeypatch.setattr(Disk, "changed_folders", lambda _: [new[0]])
     monkeypatch.setattr(Disk, "load", slow_load)
     await asyncio.to_thread(store.look)
@@ -146,7 +146,7 @@ async def test_no_deletion_or_read_waits_while_the_disk_lists_a_folder(
     in_folder = ((id_, one) for one in contents if not (id_ := chunk_id(hash_segments(memoryview(one))))[0])
     deleted, lost, rewritten, brief = chunks = list(itertools.islice(in_folder, 4))
     await store.put_many([deleted, lost, rewritten])
-    next(store.directory.rglob(f"{lost[0].hex()}-*")).unlink()
+    next(store.backend.directory.rglob(f"{lost[0].hex()}-*")).unlink()
 
     async def meanwhile() -> None:
         await store.put(*brief)
@@ -161,7 +161,7 @@ async def test_no_deletion_or_read_waits_while_the_disk_lists_a_folder(
         calls.result()
         return [(id_, 8) for id_, _ in chunks if is_listed]
 
-    monkeypatch.setattr(store._backend, "is_local", False)
+    monkeypatch.setattr(store.backend, "is_local", False)
     monkeypatch.setattr(Disk, "changed_folders", lambda _: [0])
     monkeypatch.setattr(Disk, "load", slow_load)
     await asyncio.to_thread(store.look)

@@ -20,7 +20,7 @@ from collective.core.errors import Misconfigured
 
 async def test_another_or_no_disk_is_refused_and_nothing_is_written_under_it(tmp_path: Path) -> None:
     store = ChunkStore.open(tmp_path / "disk", capacity_bytes=1)
-    marker = store.marker
+    marker = store.backend.marker
     await store.close()
     (tmp_path / "empty").mkdir()
     for place in (tmp_path / "empty", tmp_path / "gone"):
@@ -31,15 +31,15 @@ async def test_another_or_no_disk_is_refused_and_nothing_is_written_under_it(tmp
     with pytest.raises(Misconfigured, match="another marker"):
         ChunkStore.open(tmp_path / "disk", capacity_bytes=1, expected_marker="0" * 32)
     again = ChunkStore.open(tmp_path / "disk", capacity_bytes=1, expected_marker=marker)
-    assert again.marker == marker
+    assert again.backend.marker == marker
     await again.close()
 
 
 async def test_a_marker_left_empty_by_a_crash_is_made_anew(tmp_path: Path) -> None:
     (tmp_path / "collective-disk").touch()
     store = ChunkStore.open(tmp_path, capacity_bytes=1)
-    assert len(store.marker) == 32
-    assert (tmp_path / "collective-disk").read_text() == store.marker + "\n"
+    assert len(store.backend.marker) == 32
+    assert (tmp_path / "collective-disk").read_text() == store.backend.marker + "\n"
     await store.close()
 
 

@@ -192,7 +192,7 @@ async def test_a_disk_that_is_not_mounted_is_not_written_under(small_disk: Path,
     store = ChunkStore.open(small_disk, capacity_bytes=1 << 40)
     chunk = make_chunk(1, 100)
     await store.put(chunk.id, chunk.encrypted)
-    marker = store.marker
+    marker = store.backend.marker
     await store.close()
     unmount(small_disk)
     with pytest.raises(Misconfigured, match="no marker"):
@@ -224,9 +224,9 @@ async def test_a_disk_in_the_place_of_the_open_one_is_left_alone(tmp_path: Path,
     for where, chunk in ((store, shared), (store, own), (other, shared)):
         await where.put(chunk.id, chunk.encrypted)
     await other.close()
-    store.directory.rename(tmp_path / "unplugged")
-    other.directory.rename(store.directory)
-    before = sorted(store.directory.rglob("*"))
+    store.backend.directory.rename(tmp_path / "unplugged")
+    other.backend.directory.rename(store.backend.directory)
+    before = sorted(store.backend.directory.rglob("*"))
     with pytest.raises(Misconfigured, match="was swapped"):
         store.read_hashes(own.id)
     with pytest.raises(Misconfigured, match="was swapped"):
@@ -236,7 +236,7 @@ async def test_a_disk_in_the_place_of_the_open_one_is_left_alone(tmp_path: Path,
     with pytest.raises(Misconfigured, match="was swapped"):
         store.heads.all()
     assert store.has(own.id)
-    assert sorted(store.directory.rglob("*")) == before
+    assert sorted(store.backend.directory.rglob("*")) == before
     await store.close()
 
 

@@ -101,7 +101,7 @@ async def test_acknowledged_chunks_survive_a_power_cut_of_all_disks(tmp_path: Pa
 async def test_all_disks_fill_up_as_far_as_the_node_said(disks: list[Path], policy: str) -> None:
     async with store_on(disks, f"category.create={policy}") as store:
         assert store.status().free_bytes == pytest.approx(2 * ROOM_BYTES, abs=CHUNK_BYTES)
-        assert store.file_system != file_system_name(store.directory)
+        assert store.backend.file_system != file_system_name(store.backend.directory)
         await fill(store)
         assert store.status().used_bytes == pytest.approx(2 * ROOM_BYTES, abs=2 * CHUNK_BYTES)
         assert store.status().free_bytes < 2 * CHUNK_BYTES

@@ -8,7 +8,7 @@ import sys
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collective.chunks.index import ChunkIndex
+from collective.chunks.index import CHUNK_ROW, ChunkIndex
 
 IDS = st.binary(min_size=1, max_size=1).map(lambda tail: bytes([tail[0] % 4]) + bytes(30) + tail)
 
@@ -35,9 +35,9 @@ def test_the_walk_goes_on_after_an_id_that_is_gone() -> None:
     for id_ in ids:
         index.add(id_, 5)
     index.remove(ids[1])
-    assert index.after(ids[1]) == (ids[2], 5)
-    assert index.after(ids[2]) is None
-    assert index.after(b"") == (ids[0], 5)
+    assert index.rows_after(ids[1], 1) == CHUNK_ROW.pack(ids[2], 5)
+    assert index.rows_after(ids[2], 1) == b""
+    assert index.rows_after(b"", 1) == CHUNK_ROW.pack(ids[0], 5)
 
 
 def test_what_is_no_id_is_not_there() -> None:

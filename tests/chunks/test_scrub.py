@@ -36,7 +36,7 @@ async def filled(store: ChunkStore, make_chunk: MakeChunk, count: int) -> list[E
 
 def path_of(store: ChunkStore, chunk: EncryptedChunk) -> Path:
     name = f"{chunk.id.hex()}-{len(chunk.encrypted)}"
-    return store.directory / "chunks" / name[:2] / name
+    return store.backend.directory / "chunks" / name[:2] / name
 
 
 async def test_a_walk_reads_every_chunk_once_at_the_rate_and_begins_again(
@@ -122,11 +122,11 @@ async def test_chunks_of_a_disk_that_is_away_keep_their_turn(
     store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:
     await filled(store, make_chunk, 3)
-    scrubber, away = Scrubber(store, bytes_per_second=1e9), store.directory.with_name("away")
+    scrubber, away = Scrubber(store, bytes_per_second=1e9), store.backend.directory.with_name("away")
     scrubber.tick(0.0)
-    store.directory.rename(away)
+    store.backend.directory.rename(away)
     assert (scrubber.tick(1.0), check.call_count) == ([], 0)
-    away.rename(store.directory)
+    away.rename(store.backend.directory)
     assert (scrubber.tick(2.0), check.call_count) == ([], 3)
 
 
@@ -198,5 +198,5 @@ async def test_the_quarantine_may_be_emptied_by_removing_its_folder(store: Chunk
     for chunk in await filled(store, make_chunk, 2):
         store.quarantine(chunk.id, "broken")
         assert store.status().quarantined_count == 1
-        shutil.rmtree(store.directory / "quarantine")
+        shutil.rmtree(store.backend.directory / "quarantine")
         assert store.status().quarantined_count == 0

@@ -27,7 +27,7 @@ MakeChunk = Callable[[int, int], EncryptedChunk]
 
 def path_of(store: ChunkStore, chunk: EncryptedChunk) -> Path:
     name = f"{chunk.id.hex()}-{len(chunk.encrypted)}"
-    return store.directory / "chunks" / name[:2] / name
+    return store.backend.directory / "chunks" / name[:2] / name
 
 
 def read_all(store: ChunkStore, id_: bytes) -> bytes:
@@ -45,7 +45,7 @@ async def test_what_is_put_is_there_also_after_the_next_opening(tmp_path: Path, 
     store = ChunkStore.open(tmp_path / "disk", capacity_bytes=1 << 30)
     assert await asyncio.gather(*(store.put(chunk.id, chunk.encrypted) for chunk in chunks)) == [False] * 4
     assert await store.put(chunks[0].id, chunks[0].encrypted) is True
-    marker = store.marker
+    marker = store.backend.marker
     await store.close()
     again = ChunkStore.open(tmp_path / "disk", capacity_bytes=1 << 30, expected_marker=marker)
     for chunk in chunks:
@@ -76,7 +76,7 @@ async def test_a_chunk_folder_that_was_removed_is_filled_again(store: ChunkStore
     await store.put(chunk.id, chunk.encrypted)
     read_all(store, chunk.id)
     os.truncate(path_of(store, chunk), 0)  # shows if the file that is open is read again
-    shutil.rmtree(store.directory / "chunks")
+    shutil.rmtree(store.backend.directory / "chunks")
     store.look()
     assert await store.put(chunk.id, chunk.encrypted) is False
     assert read_all(store, chunk.id) == chunk.encrypted
@@ -96,7 +96,7 @@ async def test_changed_folders_are_listed_in_turns(store: ChunkStore, make_chunk
 
 async def test_a_disk_that_went_away_is_named_and_noticed_when_it_is_back(store: ChunkStore, tmp_path: Path) -> None:
     """Another file system shows in the folder meanwhile; back under the same name it is another opening's."""
-    marker = store.directory / "collective-disk"
+    marker = store.backend.directory / "collective-disk"
     words = marker.read_text()
     marker.rename(tmp_path / "away")
     with pytest.raises(Misconfigured, match="not mounted any more"):
@@ -114,11 +114,11 @@ async def test_a_disk_that_went_away_is_named_and_noticed_when_it_is_back(store:
 
 
 async def test_a_disk_without_inodes_is_full_and_says_why(store: ChunkStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = os.statvfs(store.directory)
+    real = os.statvfs(store.backend.directory)
     none_left = os.statvfs_result((*real[:5], 200, 0, 0, *real[8:]))
     monkeypatch.setattr(os, "statvfs", lambda path: none_left)
     assert (store.status().free_bytes, store.status().lacks_inodes) == (0, True)
-    missing = OSError(errno.ENOSPC, "No space left on device", str(store.directory / "tmp" / "new"))
+    missing = OSError(errno.ENOSPC, "No space left on device", str(store.backend.directory / "tmp" / "new"))
     assert "inodes" in disk_error(missing, "a chunk cannot be written").message
 
 
@@ -152,7 +152,7 @@ async def test_bytes_that_are_not_the_ids_are_refused_and_nothing_stays(
         with pytest.raises(Corrupt):
             await store.put(id_, encrypted)
     assert not store.has(chunk.id)
-    assert list((store.directory / "tmp").iterdir()) == []
+    assert list((store.backend.directory / "tmp").iterdir()) == []
     assert await store.put(chunk.id, chunk.encrypted) is False
 
 
@@ -185,7 +185,9 @@ async def test_every_flipped_byte_of_a_stored_file_is_found_and_the_chunk_can_be
         assert not store.has(chunk.id)
         assert not path.exists()
     assert store.status().quarantined_count == file_bytes
-    assert len(list((store.directory / "quarantine").iterdir())) == file_bytes + 1  # every one is kept, and the log
+    assert (
+        len(list((store.backend.directory / "quarantine").iterdir())) == file_bytes + 1
+    )  # every one is kept, and the log
     assert await store.put(chunk.id, chunk.encrypted) is False
     store.check(chunk.id)
 
@@ -207,7 +209,7 @@ async def test_a_file_cut_short_or_gone_is_told_as_corrupt_with_its_reason(
     with pytest.raises(Corrupt):
         store.read_hashes(chunk.id)
     assert not store.has(chunk.id)
-    lines = (store.directory / "quarantine" / "reasons.jsonl").read_text().splitlines()
+    lines = (store.backend.directory / "quarantine" / "reasons.jsonl").read_text().splitlines()
     reasons = [json.loads(line)["reason"] for line in lines]
     assert [reason.split(" at ")[0] for reason in reasons[:3]] == ["the file ends"] * 3
     assert reasons[3] == "the file is gone"

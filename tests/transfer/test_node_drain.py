@@ -398,7 +398,7 @@ async def test_free_space_counts_a_shared_disk_once_and_no_drained_node(
 
     async def free_bytes() -> set[int]:
         await home.nodes.refresh()
-        disks = [JournalDisk(name, disk_bytes, 0, 0) for name in (home.first.store.file_system, b"other")]
+        disks = [JournalDisk(name, disk_bytes, 0, 0) for name in (home.first.store.backend.file_system, b"other")]
         return {*nodes_room(home.nodes.all()), *(space_of(home.nodes.all(), disk, 0).free_bytes for disk in disks)}
 
     assert await free_bytes() == {disk_bytes}

@@ -77,7 +77,7 @@ async def test_chunks_leave_the_page_cache(world: World, monkeypatch: pytest.Mon
     node = await world.node("alice")
     node.service.limits = NodeLimits(cache_bytes=2 * CHUNK + CHUNK // 2)
     await world.put(node, os.urandom(12 * CHUNK))
-    files = list(node.store.directory.glob("chunks/*/*"))
+    files = list(node.store.backend.directory.glob("chunks/*/*"))
     assert len(files) == 12
     assert 0 < sum(map(is_in_page_cache, files)) <= 6  # the kernel keeps some that it is still busy with
 

@@ -168,7 +168,7 @@ async def test_the_disk_of_a_stopped_node_is_read_by_its_own_home(tmp_path: Path
         node.domain,
         CLOCK,
         SILENT,  # type: ignore[arg-type]
-        disks=DiskReader(lambda: [tmp_path / "absent", node.store.directory]),
+        disks=DiskReader(lambda: [tmp_path / "absent", node.store.backend.directory]),
     )
     assert await world.read_all(own) == content
     with pytest.raises(Unreachable):

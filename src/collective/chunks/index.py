@@ -52,11 +52,6 @@ class ChunkIndex:
             del rows[at : at + _RECORD_BYTES]
             self.total_bytes -= int.from_bytes(row[_ID_BYTES:], "big")
 
-    def after(self, id_: bytes) -> tuple[bytes, int] | None:
-        """The chunk that follows an id (b"" for the first), in id order; for walks that go on where they stopped."""
-        row = self.rows_after(id_, 1)
-        return CHUNK_ROW.unpack(row) if row else None
-
     def rows_after(self, id_: bytes, limit: int) -> bytes:
         """The records past an id, b"" for the first, as they are kept: at most so many, and none at the end alone."""
         found = bytearray()

@@ -53,12 +53,9 @@ class ChunkStore:
     """Encrypted chunks by id. Laws: a put that returned is there after any crash; what is read opens or is Corrupt."""
 
     def __init__(self, backend: Backend, capacity_bytes: int, reserve_bytes: int = 0) -> None:
-        self.directory = backend.directory
-        self.marker = backend.marker
         self.heads = backend.heads
-        self.is_scrubbed = backend.is_scrubbed
         self.watch = DiskWatch(is_disk=backend.is_scrubbed)
-        self._backend = backend
+        self.backend = backend
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
         self._lock = threading.RLock()  # of the index and of what is arriving
@@ -75,8 +72,8 @@ class ChunkStore:
             self._index.load(folder, backend.load(folder))
         self._disk_errors = 0
         self._last_disk_error: CollectiveError | None = None
-        self._missing = ChunkIndex()  # sorted, since each status lists them in pages; without sizes
-        self._gone = ChunkIndex()  # those of them that a listing did not find
+        # Sorted, since each status lists them in pages. Only those that a listing did not find have a size.
+        self._missing = ChunkIndex()
         for id_ in backend.set_aside_ids():
             if not self.has(id_):
                 self._missing.add(id_, 0)
@@ -88,7 +85,7 @@ class ChunkStore:
         """Open a disk for this process alone; blocks while it reads the names.
 
         `capacity_bytes` is the pledge, `reserve_bytes` what the file system keeps free whatever the pledge;
-        `expected_marker` is the `marker` of an earlier opening, so that an unmounted disk is not written under.
+        `expected_marker` is the disk's at an earlier opening, so that an unmounted disk is not written under.
         Raises: Misconfigured (another or no disk is mounted; another process has it; it cannot be read).
         """
         disk = Disk.open(directory, expected_marker)
@@ -106,7 +103,7 @@ class ChunkStore:
 
     def _close(self) -> None:
         self._writers.shutdown(wait=True)
-        self._backend.close()
+        self.backend.close()
 
     # ------------------------------------------------------------ writing
 
@@ -126,8 +123,8 @@ class ChunkStore:
             ours: list[tuple[bytes, memoryview]] = []
             writing: list[tuple[_Outcome, int]] = []
             others: list[tuple[_Outcome, tuple[int, bytes, memoryview]]] = []
-            free = self._backend.free_bytes  # a pool or a server may not answer
-            free_on_disk = free() if self._backend.is_local or not self.is_scrubbed else await asyncio.to_thread(free)
+            may_hang = self.backend.is_scrubbed and not self.backend.is_local  # a pool, or a network file system
+            free_on_disk = await asyncio.to_thread(self.backend.free_bytes) if may_hang else self.backend.free_bytes()
             for chunk in left:
                 index, id_, view = chunk
                 try:
@@ -164,7 +161,7 @@ class ChunkStore:
                 return arriving, False
             free_bytes = self._free_bytes(free_on_disk) - self._arriving_bytes
             if size_bytes > free_bytes:
-                hint = self._backend.room_hint
+                hint = self.backend.room_hint
                 raise Full(
                     f"the storage is full: {format_shortfall(size_bytes, free_bytes)}",
                     f"make room on its disk, raise --storage, or add a node{hint and f'; {hint}'}",
@@ -189,7 +186,7 @@ class ChunkStore:
     async def _write_uncancelled(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
         """Write in threads, and wait for their end even when cancelled: until then they read the caller's buffers."""
         loop = asyncio.get_running_loop()
-        threads = 1 if self._backend.is_local else WRITERS
+        threads = 1 if self.backend.is_local else WRITERS
         parts = [part for first in range(threads) if (part := chunks[first::threads])]
         writing: list[asyncio.Future[None]] = []
         for part in parts:
@@ -213,7 +210,7 @@ class ChunkStore:
             else:
                 settle(Corrupt("the bytes of a chunk are not the ones its id names"))
         with self.watch.timed():
-            self._backend.write(verified)
+            self.backend.write(verified)
 
     # ------------------------------------------------------------ reading
 
@@ -310,7 +307,7 @@ class ChunkStore:
 
     def _open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """None on a busy disk: a cache miss starts a read, which blocks while the disk's queue is full."""
-        return None if self.watch.is_busy() else self._backend.open_at_once(id_, size_bytes)
+        return None if self.watch.is_busy() else self.backend.open_at_once(id_, size_bytes)
 
     def check(self, id_: bytes) -> None:
         """Read the whole chunk from the disk and check every segment. Raises: NotFound, Corrupt (it is set aside)."""
@@ -322,16 +319,16 @@ class ChunkStore:
         there. Raises: Full, Misconfigured, Unreachable."""
 
         def examine(id_: bytes) -> None:
-            if self.is_scrubbed:
+            if self.backend.is_scrubbed:
                 with contextlib.suppress(NotFound, Corrupt):
                     self.check(id_)
-            elif fault := self._backend.fault_of(id_, trust_fresh=trust_fresh):
+            elif fault := self.backend.fault_of(id_, trust_fresh=trust_fresh):
                 self.quarantine(id_, fault)
 
         with self._lock:
             sizes = {id_: self._index.size_of(id_) or 0 for id_ in ids}
         pool = None
-        if not self.is_scrubbed and len(sizes) > 1 and max(sizes.values()) <= SMALL_CHUNK_BYTES:
+        if not self.backend.is_scrubbed and len(sizes) > 1 and max(sizes.values()) <= SMALL_CHUNK_BYTES:
             with contextlib.suppress(RuntimeError):  # the machine's thread limit
                 pool = started_pool(min(len(sizes), CHECKS_AT_ONCE), "check")
         with pool or contextlib.nullcontext():
@@ -345,14 +342,14 @@ class ChunkStore:
 
     def chunk_after(self, id_: bytes) -> tuple[bytes, int] | None:
         """(id, encrypted size) of the chunk after an id, b"" for the first; None at the end."""
-        with self._lock:
-            return self._index.after(id_)
+        row = self.chunks_after(id_, 1)
+        return CHUNK_ROW.unpack(row) if row else None
 
     @contextlib.contextmanager
     def _reading(self, id_: bytes) -> Iterator[StoredChunk]:
         """The chunk's open file. What turns out broken inside the block is set aside and reported as Corrupt."""
         try:
-            with self.watch.timed(), self._backend.reading(id_, self.size_of(id_)) as file:
+            with self.watch.timed(), self.backend.reading(id_, self.size_of(id_)) as file:
                 try:
                     yield file
                 except BrokenFileError as error:
@@ -376,11 +373,6 @@ class ChunkStore:
 
     # ------------------------------------------------------------ care
 
-    @property
-    def file_system(self) -> bytes:
-        """The same for all stores that share their free space, and for no others. Raises: OSError."""
-        return self._backend.file_system
-
     def look(self) -> None:
         """Take over what others changed where the chunks lie; now and then, from a thread.
 
@@ -388,9 +380,9 @@ class ChunkStore:
         has taken the bucket.
         """
         try:
-            self._backend.ensure_ours()
+            self.backend.ensure_ours()
             self._list_again()
-            errors = self._backend.look(self._found, self.quarantine)
+            errors = self.backend.look(self._found, self.quarantine)
         except Unreachable as error:  # what is here may be readable all the same
             errors = [error]
         with self._lock:
@@ -403,10 +395,10 @@ class ChunkStore:
         """Make the index agree with the folders that changed. Chunks that are gone count as missing until they are
         back. Other files on a local disk stay out of the index: they may have been set aside in place."""
         unchanged = 0
-        for folder in self._backend.changed_folders():
+        for folder in self.backend.changed_folders():
             with contextlib.suppress(OSError):  # reads and the scrubber find out
                 unchanged += self._list_folder(folder)
-            if self._backend.is_local and unchanged >= LISTED_PER_LOOK:
+            if self.backend.is_local and unchanged >= LISTED_PER_LOOK:
                 return
 
     def _list_folder(self, folder: int) -> int:
@@ -416,15 +408,14 @@ class ChunkStore:
             known, self._touched = set(self._index.in_folder(folder)), touched
         try:
             with self.watch.timed():
-                there = set(self._backend.load(folder))
-                self._backend.ensure_ours()
+                there = set(self.backend.load(folder))
+                self.backend.ensure_ours()
             with self._moving, self._lock:
                 gone = [chunk for chunk in known - there if chunk[0] not in touched]
                 for id_, size_bytes in gone:
                     self._index.remove(id_)
-                    self._missing.add(id_, 0)
-                    self._gone.add(id_, size_bytes)
-                back = [chunk for chunk in there - known if not self._backend.is_local or self._gone.size_of(chunk[0])]
+                    self._missing.add(id_, size_bytes)
+                back = [one for one in there - known if not self.backend.is_local or self._missing.size_of(one[0])]
                 for id_, size_bytes in back:
                     if id_ not in touched:
                         self._found(id_, size_bytes)
@@ -440,7 +431,7 @@ class ChunkStore:
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._moving, self._lock:
-            if id_ not in self._arriving or not self.is_scrubbed:  # else the new file may not be durable yet
+            if id_ not in self._arriving or not self.backend.is_scrubbed:  # else the new file may not be durable yet
                 self._add(id_, size_bytes)
 
     @contextlib.contextmanager
@@ -466,7 +457,7 @@ class ChunkStore:
             if not self.has(id_):
                 return
             try:
-                self._backend.set_aside(id_, self.size_of(id_), reason)
+                self.backend.set_aside(id_, self.size_of(id_), reason)
             except OSError as error:
                 raise disk_error(error, "a broken chunk cannot be set aside") from error
             with self._lock:
@@ -477,14 +468,14 @@ class ChunkStore:
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
         with self.removing(ids := list(ids)):
-            self._backend.ensure_ours()
+            self.backend.ensure_ours()
             return sum(map(self.watch.timed()(self._delete), ids))
 
     def _delete(self, id_: bytes) -> int:
         with self._moving:
             if not self.has(id_):
                 return 0
-            free = self._backend.take_out(id_, size := self.size_of(id_))
+            free = self.backend.take_out(id_, size := self.size_of(id_))
             with self._lock:
                 self._index.remove(id_)
                 self._touch(id_)
@@ -505,11 +496,11 @@ class ChunkStore:
     def status(self) -> lane_pb2.NodeStatusReply:
         """The store's part of its node's status. Raises: Misconfigured (the disk does not answer)."""
         try:
-            free_on_disk, refusal = self._backend.free_bytes(), None
+            free_on_disk, refusal = self.backend.free_bytes(), None
         except (Unreachable, ReadOnlyDisk) as error:  # not full: that would have the home delete to make room
             free_on_disk, refusal = 0, error.bare()
-        quarantined_count, file_system = self._backend.set_aside_count(), self.file_system
-        no_inodes = not free_on_disk and lacks_inodes(self.directory)
+        quarantined_count, file_system = self.backend.set_aside_count(), self.backend.file_system
+        no_inodes = not free_on_disk and lacks_inodes(self.backend.directory)
         with self._lock:
             trouble = self._last_disk_error or refusal
             used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
@@ -518,13 +509,13 @@ class ChunkStore:
                 used_bytes=used,
                 free_bytes=self._free_bytes(free_on_disk),
                 # 0 tells the owner that the disk may be wiped, and an unreadable chunk may be the only copy
-                chunk_count=len(self._index) or self._backend.unreadable_count(),
+                chunk_count=len(self._index) or self.backend.unreadable_count(),
                 quarantined_count=quarantined_count,
                 reserve_bytes=self._reserve_bytes,
                 disk_room_bytes=disk_room,
                 disk_errors=self._disk_errors,
                 last_disk_error=trouble.message if trouble else "",
-                last_disk_hint=trouble.hint if trouble else self._backend.room_hint,
+                last_disk_hint=trouble.hint if trouble else self.backend.room_hint,
                 store_fault=store_fault(trouble),
                 lacks_inodes=no_inodes,
                 file_system=file_system,
@@ -535,7 +526,6 @@ class ChunkStore:
         """A chunk is here. The lock is held."""
         self._index.add(id_, size_bytes)
         self._missing.remove(id_)
-        self._gone.remove(id_)
 
     def _free_bytes(self, free_on_disk: int) -> int:
         """What may still be written here, by pledge and reserve. The lock is held."""

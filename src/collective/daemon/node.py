@@ -167,7 +167,7 @@ async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer
     try:
         while True:
             await asyncio.to_thread(store.look)
-            if store.is_scrubbed:
+            if store.backend.is_scrubbed:
                 for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
                     observer.error("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
             if is_removed := not note.exists():
@@ -268,7 +268,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
         gone = f"rm {shlex.quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error
     if expected is None:
-        replace_file(remembered, f"{store.marker}\n".encode(), 0o600)
+        replace_file(remembered, f"{store.backend.marker}\n".encode(), 0o600)
     note_disk(home, settings.name, folder)
     note_limits(home, settings.name, limits_reads=settings.limits.limit_reads)
     await asyncio.to_thread(note_owner, folder, ca_key_hash)
