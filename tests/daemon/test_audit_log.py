@@ -114,7 +114,7 @@ def test_what_is_not_here_was_not_refused(tmp_path: Path, error: NotFound, lines
     async def ask() -> None:
         handlers = audited({"OpenVersion": answer}, AuditLog(tmp_path, ManualClock()), "alice", lambda *_: "/film")
         address, nothing = FederatedAddress("coord", "bob.media.collective"), frozenset[str]()
-        bob = PeerIdentity(address, address.domain, "media.collective", ComponentKind.COORDINATOR, nothing, b"", 0.0)
+        bob = PeerIdentity(address, address.domain, "media.collective", ComponentKind.COORDINATOR, nothing, b"")
         with pytest.raises(NotFound):
             await handlers["OpenVersion"](Caller(bob), control_pb2.OpenVersionRequest())
         await asyncio.sleep(0)

@@ -86,7 +86,6 @@ class TestCertificate:
         assert identity.address == parse_address("client-7@carol.collective.local")
         assert (identity.member_domain, identity.federation_domain) == ("carol.collective.local", "collective.local")
         assert identity.capabilities == {"read", "admin"}
-        assert identity.not_after == federation.now + 3600
         assert len(identity.fingerprint) == 32
 
     def test_no_capabilities(self, federation: Any) -> None:

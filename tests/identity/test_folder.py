@@ -22,6 +22,7 @@ from collective.identity import (
     save_private_key,
 )
 from collective.identity.ca_files import init_root, renew_component, request_member, sign_component, sign_member
+from collective.identity.certificates import valid_until
 
 NOW = 1_790_000_000.0
 ALICE = "alice.collective.local"
@@ -164,7 +165,7 @@ class TestFolderComponent:
         renew_component(out, folder, "TV", NOW + 60 * 86400)
         after = Credentials.load(out, "tv")
         assert after.certificate != before.certificate
-        assert after.identity.not_after > before.identity.not_after
+        assert valid_until(after.certificate) > valid_until(before.certificate)
         assert after.certificate.public_key() == before.certificate.public_key()
         assert after.identity.kind is ComponentKind.CLIENT
         assert after.identity.capabilities == {"read"}

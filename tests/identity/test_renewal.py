@@ -28,6 +28,7 @@ from collective.identity import (
     save_certificate,
     save_private_key,
 )
+from collective.identity.certificates import valid_until
 from collective.identity.keys import CURRENT_ROOT
 from collective.identity.renewal import renew_authorities, take_authorities
 
@@ -127,7 +128,7 @@ def test_a_process_takes_over_its_renewed_certificate(home: Path, federation: An
     renew_all(home, federation.now + 61 * DAY)
     assert credentials.reload(home)
     assert credentials.chain_pem != before
-    assert credentials.identity.not_after > federation.now + 150 * DAY
+    assert valid_until(credentials.certificate) > federation.now + 150 * DAY
 
 
 @pytest.mark.parametrize("seed", seeds(1, 8))

@@ -46,7 +46,7 @@ class TestTrustStore:
     def test_root_and_three_members(self, federation: Any) -> None:
         """Loaded, the three are known."""
         store = federation.trust()
-        assert store.members() == ["alice.collective.local", "bob.collective.local", "carol.collective.local"]
+        assert store._policy.authorities.keys() == {f"{name}.collective.local" for name in ("alice", "bob", "carol")}
         assert store.federation_domain == "collective.local"
 
     def test_alice_against_her_own_ca(self, federation: Any) -> None:
@@ -131,7 +131,7 @@ class TestTrustStore:
         store.remove_member("bob.collective.local")
         with pytest.raises(Refused, match="was removed"):
             store.check_may_call("bob.collective.local")
-        assert "bob.collective.local" not in store.members()
+        assert not store.is_trusted("bob.collective.local")
         with pytest.raises(Refused, match="was removed"):
             store.verify(leaf, presented, now=federation.now)
         assert store.verify(federation.leaf("carol"), now=federation.now)

@@ -20,7 +20,6 @@ def status_service(catalog: Catalog) -> StatusService:
         address=f"coord@{catalog.own_domain}",
         member_domain=catalog.own_domain,
         federation_domain=FEDERATION,
-        not_after=catalog.writer.clock.wall() + 1e9,
     )
     nothing = cast(
         Any,

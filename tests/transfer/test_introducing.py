@@ -30,7 +30,7 @@ PLACE = feed_pb2.Endpoint(type="lan", grpc="192.168.1.10:8001", lane="192.168.1.
 def identity(name: str, federation: str = FEDERATION) -> PeerIdentity:
     domain = f"{name}.{FEDERATION}"
     return PeerIdentity(
-        FederatedAddress("coord", domain), domain, federation, ComponentKind.COORDINATOR, frozenset(), b"f" * 32, 2e9
+        FederatedAddress("coord", domain), domain, federation, ComponentKind.COORDINATOR, frozenset(), b"f" * 32
     )
 
 

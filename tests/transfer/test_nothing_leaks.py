@@ -99,7 +99,7 @@ class Home:
         if hasattr(request, "version_id"):
             request.version_id = self.version
         address, kind = FederatedAddress("coord", domain), ComponentKind.COORDINATOR
-        peer = PeerIdentity(address, domain, FEDERATION, kind, frozenset(), bytes(32), 2e9)
+        peer = PeerIdentity(address, domain, FEDERATION, kind, frozenset(), bytes(32))
         caller = Caller(peer)
         try:
             match method:

@@ -32,9 +32,8 @@ from collective.identity import (
     load_private_key,
     read_authority,
     save_private_key,
-    shown_fingerprint,
 )
-from collective.identity.certificates import X509_ERRORS
+from collective.identity.certificates import X509_ERRORS, parse_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.renewal import read_successor
 from collective.net.tls import Chain
@@ -58,11 +57,6 @@ class Offer:
     root: x509.Certificate
     current_root: x509.Certificate
     server: str
-
-    @property
-    def fingerprint(self) -> str:
-        """For people who compare it with what the inviter sees."""
-        return shown_fingerprint(self.root)
 
     def check_purpose(self, wanted: str) -> None:
         """Raises: Refused, naming the right command, when the code is for another of the `PURPOSES`."""
@@ -100,10 +94,7 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
             "that home knows no such invite", "check the code, and that it is a home of the inviter's federation"
         )
     terms = admission_pb2.InviteTerms.FromString(made[0].terms)
-    try:
-        root = x509.load_der_x509_certificate(reply.root_certificate)
-    except X509_ERRORS as error:
-        raise Corrupt("the root certificate in the answer cannot be read") from error
+    root = parse_certificate(reply.root_certificate, "the root certificate in the answer")
     if fingerprint(root) != terms.root_hash:
         raise Refused(OTHER_FEDERATION)
     ahead = now - reply.wall_milliseconds / 1000

@@ -36,7 +36,7 @@ from collective.identity import (
     load_private_key,
     load_trust_anchor,
 )
-from collective.identity.certificates import OID_FEDERATION_DOMAIN, X509_ERRORS, read_text_extension
+from collective.identity.certificates import OID_FEDERATION_DOMAIN, X509_ERRORS, read_authority, read_text_extension
 from collective.identity.renewal import take_authorities
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
@@ -226,7 +226,8 @@ def _certificates(bundle: admission_pb2.Bundle) -> tuple[x509.Certificate, x509.
         raise Corrupt("a certificate in the bundle is broken", "have the bundle carried here again") from error
     trust = TrustStore(root, bundle.member_domain)
     trust.add_member(ca)
-    if trust.federation_domain != bundle.federation_domain or trust.members() != [bundle.member_domain]:
+    member_domain = read_authority(ca, trust.federation_domain)
+    if (trust.federation_domain, member_domain) != (bundle.federation_domain, bundle.member_domain):
         raise Corrupt("the bundle's certificates are for other names than it says")
     return root, ca
 

@@ -27,6 +27,7 @@ from collective.daemon.joining import (
 )
 from collective.daemon.mdns import find_homes
 from collective.daemon.runtime import SystemClock, run
+from collective.identity.certificates import shown_fingerprint
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
 from collective.net.endpoints import DEFAULT_PORT, numeric_address, parse_host_port
 from collective.net.port_mapping.public import is_public
@@ -131,7 +132,7 @@ def _show(offer: Offer) -> None:
     terms = offer.terms
     given = "; ".join(grant_words(terms.grants)) or "no access yet"
     say(f"{member_identity(terms.inviter)} invites you to {terms.federation_domain}: {given}.", err=True)
-    say(f"Its root certificate: {offer.fingerprint}", err=True)
+    say(f"Its root certificate: {shown_fingerprint(offer.root)}", err=True)
 
 
 def _ask_name(offer: Offer, asks: bool) -> str:

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from functools import partial
 from shlex import quote
 
-from cryptography import x509
 from google.protobuf.message import DecodeError
 
 from collective.admission.join_by_code import (
@@ -51,6 +50,7 @@ from collective.identity import (
     save_certificate,
     write_private,
 )
+from collective.identity.certificates import parse_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.net.data.guests import ask_as_guest, ask_first_as_guest
@@ -288,11 +288,9 @@ async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> Peer
             f"nothing is left to do, unless {name} was revoked since: then make a new code",
         ) from error
     try:
-        certificate = x509.load_der_x509_certificate(enrolment.certificate)
-        authority = x509.load_der_x509_certificate(enrolment.member_ca_certificate)
-        certificate.verify_directly_issued_by(authority)
-        authority.verify_directly_issued_by(offer.root)
-    except Exception as error:
+        authority = parse_certificate(enrolment.member_ca_certificate, "the member's CA", offer.root)
+        certificate = parse_certificate(enrolment.certificate, "the certificate", authority)
+    except Corrupt as error:
         raise Corrupt("the certificate in the answer is not this federation's", "try again") from error
     identity = read_identity(certificate)
     if other:

@@ -48,7 +48,7 @@ class ComponentKind(StrEnum):
 
 @dataclass(frozen=True)
 class PeerIdentity:
-    """The subject of a leaf certificate; `fingerprint` is SHA-256 of its DER, `not_after` seconds since 1970."""
+    """The subject of a leaf certificate; `fingerprint` is SHA-256 of its DER."""
 
     address: FederatedAddress
     member_domain: str
@@ -56,7 +56,6 @@ class PeerIdentity:
     kind: ComponentKind
     capabilities: frozenset[str]
     fingerprint: bytes
-    not_after: float
 
 
 def encode_text(text: str) -> bytes:
@@ -153,7 +152,6 @@ def read_identity(certificate: x509.Certificate) -> PeerIdentity:
         kind=kind,
         capabilities=frozenset(capabilities.split(",")) if capabilities else frozenset(),
         fingerprint=fingerprint(certificate),
-        not_after=valid_until(certificate),
     )
 
 

@@ -155,10 +155,6 @@ class TrustStore:
         policy = self._policy
         return not policy.is_removed(domain) and not policy.excludes(domain, self.own_domain)
 
-    def members(self) -> list[str]:
-        """Domains whose CA is known."""
-        return sorted(domain for domain, authority in self._policy.authorities.items() if authority is not None)
-
     def verify(
         self,
         leaf: x509.Certificate,
