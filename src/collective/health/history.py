@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Any, Self, get_type_hints
 
 from collective.health.alerts import AlertState
 
@@ -24,9 +24,9 @@ LEAST_WATCHED_SECONDS = 7 * DAY_SECONDS  # a shorter record counts as a week: on
 
 @dataclass
 class HealthHistory:
-    """`seen`: DataStore (feed id, hex) -> day since 1970 -> [seconds looked at, of these not readable]."""
+    """`seen`: DataStore (feed id, hex) -> day since 1970 -> (seconds looked at, of these not readable)."""
 
-    seen: dict[str, dict[int, list[float]]] = field(default_factory=dict)
+    seen: dict[str, dict[int, tuple[float, float]]] = field(default_factory=dict)
     silent_seconds: dict[str, float] = field(default_factory=dict)
     missed_seconds: dict[str, float] = field(default_factory=dict)  # the same while another member answered
     alerts: dict[str, AlertState] = field(default_factory=dict)  # by the way that messages take
@@ -42,9 +42,8 @@ class HealthHistory:
         for name, readable in stores.items():
             days = self.seen.setdefault(name, {})
             if readable is not None:
-                row = days.setdefault(today, [0.0, 0.0])
-                row[0] += elapsed_seconds
-                row[1] += 0.0 if readable else elapsed_seconds
+                looked, unreadable = days.get(today, (0.0, 0.0))
+                days[today] = looked + elapsed_seconds, unreadable + (0.0 if readable else elapsed_seconds)
             for day in [day for day in days if not today - DAYS < day <= today]:
                 del days[day]
         for gone in self.seen.keys() - stores.keys():
@@ -86,7 +85,9 @@ class HealthHistory:
         """Members that counted as gone at any time of the last 30 days."""
         if after_seconds is None:
             return frozenset()
-        return frozenset(domain for domain, days in self.missed_by_day.items() if max(days.values()) >= after_seconds)
+        return frozenset(
+            domain for domain, days in self.missed_by_day.items() if max(days.values(), default=0) >= after_seconds
+        )
 
     def often_away(self) -> frozenset[str]:
         """Members that did not answer for a tenth of the time lately while others did, such as those off at night."""
@@ -104,28 +105,16 @@ class HealthHistory:
     @classmethod
     def read(cls, document: Mapping[str, Any]) -> Self:
         """Raises: ValueError, TypeError, AttributeError, KeyError (not what `to_document` gave)."""
+        from pydantic import TypeAdapter  # not needed by commands that only read
+
         if (found := document.get("format", FORMAT)) != FORMAT:
             raise ValueError(f"format {found}")
-        seen = {
-            str(name): {int(day): [float(row[0]), float(row[1])] for day, row in days.items()}
-            for name, days in document.get("seen", {}).items()
+        figures = {
+            name: TypeAdapter(kind).validate_python(document.get(name, {}))
+            for name, kind in get_type_hints(cls).items()
+            if name != "alerts"
         }
-        silent, missed = (
-            {str(domain): float(seconds) for domain, seconds in document.get(key, {}).items()}
-            for key in ("silent_seconds", "missed_seconds")
-        )
-        alerts = {str(name): AlertState.read(rows) for name, rows in document.get("alerts", {}).items()}
-        by_day = {
-            str(domain): {int(day): float(most) for day, most in days.items()}
-            for domain, days in document.get("missed_by_day", {}).items()
-            if days
-        }
-        key_backups = {str(domain): int(seq) for domain, seq in document.get("key_backups", {}).items()}
-        attendance = {
-            str(domain): (float(looked), float(away))
-            for domain, (looked, away) in document.get("attendance", {}).items()
-        }
-        return cls(seen, silent, missed, alerts, by_day, key_backups, attendance)
+        return cls(**figures, alerts={name: AlertState.read(rows) for name, rows in document.get("alerts", {}).items()})
 
 
 def _attended(
