@@ -9,7 +9,6 @@ from typing import Any, cast
 from support.clocks import ManualClock
 
 from collective.catalog.queries.root_feed import RootFeed
-from collective.core.observe import SILENT
 from collective.daemon.coordinator.certificates import Certificates
 from collective.health.member_findings import authority_findings
 from collective.wire import feed_pb2
@@ -27,9 +26,9 @@ def certificates(ahead_seconds: dict[str, float], left_seconds: float = 1000 * D
     """Of alice's home, which signs the root feed and has put the root's key away."""
     nothing, clock = cast(Any, None), ManualClock()
     writer = SimpleNamespace(writes=lambda kind, owner: False)
-    catalog = cast(Any, SimpleNamespace(reader=reader(), own_domain=ALICE, writer=writer))
+    catalog = cast(Any, SimpleNamespace(reader=reader(), own_domain=ALICE, writer=writer, clock=clock))
     credentials = cast(Any, SimpleNamespace(ends=lambda: {"root-ca": clock.wall() + left_seconds}))
-    return Certificates(Path(), catalog, credentials, nothing, clock, SILENT, ahead_seconds)
+    return Certificates(Path(), catalog, credentials, nothing, ahead_seconds)
 
 
 def test_a_root_key_that_was_put_away_is_called_back() -> None:

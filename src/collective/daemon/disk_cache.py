@@ -14,13 +14,12 @@ from collective.chunks.cache_room import CacheRoom
 from collective.chunks.file_systems import file_system_id
 from collective.chunks.read_cache import ReadCache
 from collective.core.address import parse_address
-from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Full, Misconfigured
-from collective.core.observe import Observer
 from collective.core.sizes import MIB, format_size
 from collective.daemon.home_folder import HomeFolder
+from collective.daemon.library_client import ReadSide
 from collective.daemon.own_disks import noted_disk
 from collective.transfer.content.disk_cache import DiskCache
 
@@ -33,26 +32,20 @@ TAG_TEXT = "Signature: 8a477f597d28d172789f06886806bc55\n# Films and files of ot
 
 @contextlib.asynccontextmanager
 async def open_disk_cache(
-    home: HomeFolder,
-    reader: Reader,
-    place: Path,
-    limit_bytes: int,
-    clock: Clock,
-    observer: Observer,
-    *,
-    keeps: bool = False,
+    home: HomeFolder, side: ReadSide, place: Path, limit_bytes: int, *, keeps: bool = False
 ) -> AsyncIterator[DiskCache]:
-    """The cache below `place`. `keeps`: what is read now is to stay. Raises: Misconfigured."""
+    """Have `side` use the cache below `place`. `keeps`: what is read now is to stay. Raises: Misconfigured."""
     if limit_bytes < LEAST_BYTES:
         raise Misconfigured(
             f"a disk cache of {format_size(limit_bytes)} is too small",
             f"give --vfs-cache-max-size at least {LEAST_BYTES // MIB}MiB; --memory-cache-size is for the memory",
         )
-    folder = place / FOLDER
+    folder, fetcher = place / FOLDER, side.fetcher
     _prepare(folder)
-    room = CacheRoom(folder, limit_bytes, lambda: promised_bytes(home, reader, folder))
-    cache = DiskCache(ReadCache(folder, clock.wall, keeps=keeps), room, clock, observer)
+    room = CacheRoom(folder, limit_bytes, lambda: promised_bytes(home, side.reader, folder))
+    cache = DiskCache(ReadCache(folder, fetcher.clock.wall, keeps=keeps), room, fetcher.clock, fetcher.observer)
     await cache.open()
+    fetcher.cache = cache
     upkeep = asyncio.create_task(cache.keep_room())
     try:
         yield cache

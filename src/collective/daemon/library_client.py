@@ -138,11 +138,10 @@ async def open_read_side(
     reader = Reader.open(home.database, own_domain)
     trust = TrustStore(credentials.root, own_domain)
     trust.limit_to(home.trusted_domains())
-    paths = PathTable(clock, rules=home.path_rules())
+    paths = PathTable(clock, rules=home.path_rules(), blocked=PathBlocks(home.path, clock).kinds)
     saved_since, saved = home.peers_saved_since(), home.saved_peers()
     peer_directory = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
-    paths.blocked = PathBlocks(home.path, clock).kinds
     dial = Dialer(credentials, trust, paths, clock, DIAL_TIMEOUT_SECONDS)
     connections = ConnectionPool(dial, clock, paths)
     coordinators = open_peer_calls(dial, peer_directory, connections)

@@ -13,7 +13,6 @@ from collective.catalog import Inline, Node, Reader, VersionReference
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured
-from collective.core.observe import SILENT
 from collective.core.sizes import format_size
 from collective.core.spool import Spool
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress
@@ -47,9 +46,8 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
     result = WarmResult(folder=str(folder))
     async with (
         open_read_side(home, clock) as side,
-        open_disk_cache(home, side.reader, folder, limit_bytes, clock, SILENT, keeps=True) as cache,
+        open_disk_cache(home, side, folder, limit_bytes, keeps=True) as cache,
     ):
-        side.fetcher.cache = cache
         side.fetcher.is_patient = True
         wanted = Spool(home.path, _contents(side, path, owner, result))
         needed = sum(content.size_bytes for _, content in wanted)

@@ -20,9 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
-from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
-from collective.core.observe import Observer
 from collective.core.sizes import format_span
 from collective.daemon.certificates import LOOK_SECONDS, SKEW_SECONDS, until_next_look
 from collective.daemon.coordinator.background import guarded
@@ -50,8 +48,6 @@ class Certificates:
     catalog: Catalog
     credentials: Credentials
     trust: TrustStore
-    clock: Clock
-    observer: Observer
     ahead_seconds: dict[str, float] = field(default_factory=dict)  # this clock before a member's, where they differ
     _reported: set[str] = field(default_factory=set)
     _seen: RootFeed = field(default_factory=RootFeed)
@@ -61,7 +57,7 @@ class Certificates:
         with self._logging_failure():
             self._renew_authorities()
         with self._logging_failure():
-            self._note(renew_all(self.directory, self.clock.wall()))
+            self._note(renew_all(self.directory, self.catalog.clock.wall()))
         with self._logging_failure():
             self.credentials.reload(self.directory)
         self.trust.set_root(self.credentials.root)
@@ -70,21 +66,21 @@ class Certificates:
         """Renew once a minute, and ask members that are away for their time and root. Ends by cancellation."""
         away: set[str] = set()
         for rounds in count():
-            with guarded(self.observer, "certificates"):
+            with guarded(self.catalog.observer, "certificates"):
                 known, before = states(), away
                 away = {
                     domain for domain in peer_directory.members() if domain not in known or not known[domain].connected
                 }
                 for domain in self.ahead_seconds.keys() - away:
                     del self.ahead_seconds[domain]
-                asks_all = not self.credentials.count(self.clock.wall()) or rounds % ASK_ROUNDS == 1
+                asks_all = not self.credentials.count(self.catalog.clock.wall()) or rounds % ASK_ROUNDS == 1
                 if rounds or asks_all:
                     asked = away if asks_all else away - before
                     await asyncio.gather(*(self._ask(domain, peer_directory.endpoints(domain)) for domain in asked))
                 self._seen = self.catalog.reader.root_state()
                 await self.catalog.write(self.renew)
             seconds = LOOK_SECONDS if rounds else FIRST_LOOK_SECONDS
-            await until_next_look(self.credentials, self.clock, seconds, self._has_root_changed)
+            await until_next_look(self.credentials, self.catalog.clock, seconds, self._has_root_changed)
 
     def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it
@@ -94,7 +90,7 @@ class Certificates:
     def findings(self) -> Iterable[Finding]:
         """A root key that was put away, when it is needed. A clock that differs from other homes': certificates seem to
         have ended then, or not to have begun."""
-        left_seconds = self.credentials.ends()["root-ca"] - self.clock.wall()
+        left_seconds = self.credentials.ends()["root-ca"] - self.catalog.clock.wall()
         signs = self.catalog.reader.root_state().signer == self.catalog.own_domain
         if signs and left_seconds < KEY_SECONDS and not self.catalog.writer.writes("root", ""):
             yield Finding(
@@ -115,7 +111,7 @@ class Certificates:
                 )
 
     def _renew_authorities(self) -> None:
-        reader, now = self.catalog.reader, self.clock.wall()
+        reader, now = self.catalog.reader, self.catalog.clock.wall()
         if self.catalog.writer.writes("root", ""):
             self._note(renew_authorities(self.directory, now))
             if not self.catalog.writer.is_unverified(self.catalog.writer.root_feed_id):
@@ -156,10 +152,10 @@ class Certificates:
             reply = await ask_first_as_guest(places, question, read, (Unreachable, Corrupt))
         except CollectiveError:
             return
-        ahead = self.clock.wall() - reply.wall_milliseconds / 1000
+        ahead = self.catalog.clock.wall() - reply.wall_milliseconds / 1000
         if abs(ahead) > SKEW_SECONDS:
             if domain not in self.ahead_seconds:
-                self.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
+                self.catalog.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
             self.ahead_seconds[domain] = ahead
         else:
             self.ahead_seconds.pop(domain, None)
@@ -169,7 +165,7 @@ class Certificates:
 
     def _note(self, names: Iterable[str]) -> None:
         for name in names:
-            self.observer.info("certificate.renewed", component=name)
+            self.catalog.observer.info("certificate.renewed", component=name)
 
     @contextlib.contextmanager
     def _logging_failure(self) -> Iterator[None]:
@@ -177,5 +173,5 @@ class Certificates:
             yield
         except CollectiveError as error:
             if error.message not in self._reported:
-                self.observer.warning("certificate.not_renewed", reason=error.message, hint=error.hint)
+                self.catalog.observer.warning("certificate.not_renewed", reason=error.message, hint=error.hint)
             self._reported.add(error.message)

@@ -190,10 +190,10 @@ def open_context(
     catalog.write = writer = WriterThread()
     own_domain = home_keys.coordinator.identity.member_domain
     trust = TrustStore(home_keys.coordinator.root, own_domain)
-    certificates = Certificates(home.identity, catalog, home_keys.coordinator, trust, clock, observer)
+    certificates = Certificates(home.identity, catalog, home_keys.coordinator, trust)
     certificates.renew()
     trust.limit_to(config.federation.trusted_domains)
-    paths = PathTable(clock, rules=config.network.path_rules())
+    paths = PathTable(clock, rules=config.network.path_rules(), blocked=PathBlocks(home.path, clock).kinds)
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
@@ -204,7 +204,6 @@ def open_context(
         lambda saved: HOME_WRITES.save("peers", lambda: home.save_peers(saved)),
     )
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
-    paths.blocked = PathBlocks(home.path, clock).kinds
     dial_coordinator = partial(dial, handlers=punch_handlers(lambda: peer_directory.traversal))
     history = home.health_history()
     context = HomeContext(

@@ -50,16 +50,15 @@ def open_log(home_path: Path, clock: Clock) -> Observer:
 
 @contextlib.asynccontextmanager
 async def open_writer(
-    home: Home, side: ReadSide, reader: ContentReader, settings: MountSettings, clock: Clock, observer: Observer
+    home: Home, side: ReadSide, reader: ContentReader, settings: MountSettings
 ) -> AsyncIterator[tuple[Writer, CoordinatorClient]]:
     """The writer of a mount, and its committer, whose `run` is the caller's to keep going. Raises: Full, Unreachable,
     Conflict."""
-    folder = _journals(home, JournalSettings(bound_bytes=settings.journal_bytes), observer)
+    folder = _journals(home, JournalSettings(bound_bytes=settings.journal_bytes), side.fetcher.observer)
     journal = await folder.open(settings.mountpoint)
     try:
-        writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
-        async with _recording_unsent(UnsentRecord(folder.path, str(settings.mountpoint)), writer, clock):
-            yield writer, committer
+        async with _writing(side, reader, folder, journal, str(settings.mountpoint)) as opened:
+            yield opened
     finally:
         folder.release()
 
@@ -86,8 +85,7 @@ async def _recover_journal(home: Home, number: int, clock: Clock, observer: Obse
         async with open_read_side(home, clock, observer) as side:
             sources = Sources(lambda reference: side.fetcher.open(adopted_version(side.reader, reference)))
             reader = ContentReader(sources, MountSettings(folder.path), observer)
-            writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
-            async with _recording_unsent(UnsentRecord(folder.path, ""), writer, clock):
+            async with _writing(side, reader, folder, journal, "") as (writer, committer):
                 await _send_all(writer, committer, observer)
     finally:
         folder.release()
@@ -107,10 +105,16 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
 
 
 @contextlib.asynccontextmanager
-async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) -> AsyncIterator[None]:
-    """Keep known what waits in a journal, and at the end, when it is closed, what is left. Discard what the user
-    asks for."""
-    journal = writer.journal
+async def _writing(
+    side: ReadSide, reader: ContentReader, folder: JournalFolder, journal: Journal, mountpoint: str
+) -> AsyncIterator[tuple[Writer, CoordinatorClient]]:
+    """The writer of a journal, and its committer. Keeps known what waits in the journal, and at the end, when it is
+    closed, what is left. Discards what the user asks for."""
+    identity, clock, observer = side.credentials.identity, side.fetcher.clock, side.fetcher.observer
+    author = Author(identity.member_domain, str(identity.address))
+    committer = CoordinatorClient(side, folder.number, clock, observer)
+    writer = Writer(side.reader, reader, committer, journal, author, clock, observer)
+    record = UnsentRecord(folder.path, mountpoint)
 
     def note() -> None:
         listed = writer.unsent(LISTED_CHANGES)
@@ -130,7 +134,7 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
 
     telling = asyncio.create_task(repeat())
     try:
-        yield
+        yield writer, committer
     finally:
         telling.cancel()
         await asyncio.wait({telling})
@@ -143,12 +147,3 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
 
 def _journals(home: Home, settings: JournalSettings, observer: Observer) -> JournalFolder:
     return JournalFolder(home.mounts, settings, BOOT_ID.read_bytes().strip(), observer)
-
-
-def _writer(
-    side: ReadSide, reader: ContentReader, journal: Journal, number: int, clock: Clock, observer: Observer
-) -> tuple[Writer, CoordinatorClient]:
-    identity = side.credentials.identity
-    author = Author(identity.member_domain, str(identity.address))
-    committer = CoordinatorClient(side, number, clock, observer)
-    return Writer(side.reader, reader, committer, journal, author, clock, observer), committer

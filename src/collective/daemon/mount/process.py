@@ -77,9 +77,7 @@ class _Parts:
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
-    pauses: IdleBackoff = field(
-        default_factory=IdleBackoff
-    )  # of background work; they end when a program reads or writes
+    pauses: IdleBackoff = field(default_factory=IdleBackoff)  # of background work, until a program reads or writes
 
 
 async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_descriptor: int = -1) -> None:
@@ -122,9 +120,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
 async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Observer, stack: AsyncExitStack) -> _Parts:
     side = await stack.enter_async_context(open_read_side(home, clock, observer, with_beginnings=True))
     if settings.cache_folder is not None:
-        side.fetcher.cache = await stack.enter_async_context(
-            open_disk_cache(home, side.reader, settings.cache_folder, settings.disk_cache_bytes, clock, observer)
-        )
+        await stack.enter_async_context(open_disk_cache(home, side, settings.cache_folder, settings.disk_cache_bytes))
 
     async def open_source(reference: VersionReference) -> VersionSource:
         parts.pauses.end()
@@ -135,12 +131,12 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
         return side.fetcher.open_at_once(adopted_version(side.reader, reference))
 
     sources = Sources(
-        open_source, open_at_once, side.prefetch, partial(_may_read, side, clock), side.provider.ahead.note_opened
+        open_source, open_at_once, side.prefetch, partial(_may_read, side), side.provider.ahead.note_opened
     )
     reader = ContentReader(sources, settings, observer)
     parts = _Parts(home, settings, side, reader, LoopWatch(clock, observer), clock, observer)
     if not settings.read_only:
-        writer, committer = await stack.enter_async_context(open_writer(home, side, reader, settings, clock, observer))
+        writer, committer = await stack.enter_async_context(open_writer(home, side, reader, settings))
         parts.writer, parts.committer, parts.pauses = writer, committer, writer.journal.pauses
     return parts
 
@@ -173,7 +169,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
 
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
-    names, preparation = _shown(side, settings, parts.clock, stack)
+    names, preparation = _shown(side, settings, stack)
     space = partial(asyncio.to_thread, _space, side) if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
@@ -199,14 +195,12 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         task.cancel()
 
 
-def _shown(
-    side: ReadSide, settings: MountSettings, clock: Clock, stack: AsyncExitStack
-) -> tuple[Names, Preparation | None]:
+def _shown(side: ReadSide, settings: MountSettings, stack: AsyncExitStack) -> tuple[Names, Preparation | None]:
     """The library as it is, or one folder out of several homes'. Raises: Refused (nothing of that can be read here)."""
     side.reader.tree.load_eagerly()
     if not settings.merged:
         return side.reader.tree, None
-    tree = MergedTree(side.reader, [MergedPath(*path) for path in settings.merged], clock)
+    tree = MergedTree(side.reader, [MergedPath(*path) for path in settings.merged], side.fetcher.clock)
     stack.callback(tree.close)
     tree.list(tree.root().ino, limit=1)
 
@@ -219,10 +213,10 @@ def _shown(
     return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed, tree.lists_quickly)
 
 
-def _may_read(side: ReadSide, clock: Clock, reference: VersionReference) -> bool:
+def _may_read(side: ReadSide, reference: VersionReference) -> bool:
     """Its own files a home always may, also after it was removed from the federation."""
     is_own = any(store.feed_id == reference.store_id for store in side.reader.own_datastores())
-    return is_own or side.reader.may_read_here(reference.store_id, clock.wall())
+    return is_own or side.reader.may_read_here(reference.store_id, side.fetcher.clock.wall())
 
 
 async def kept_up(work: Work, observer: Observer) -> None:
@@ -362,7 +356,7 @@ async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator
         fresh = side.reader.counters()
         if fresh.changes != counter:
             counter = fresh.changes
-            if fresh.joined != joined:  # else no DataStore came or went
+            if fresh.joined != joined:  # else no member was admitted or removed, and no machine revoked
                 joined = fresh.joined
                 side.refresh_trust()
             changed()
