@@ -64,3 +64,13 @@ def test_keys_that_prevent_the_next_start_are_named(tmp_path: Path, alice: Catal
     home.identity.chmod(0o755)
     (found,) = ConfigChanges(home, home.config(), alice).findings()
     assert found.mend.startswith("chmod 700")
+
+
+def test_members_with_domains_of_their_own_may_be_off(tmp_path: Path) -> None:
+    """A bare name is one of the federation, also at a home outside of its domain."""
+    federation = TestFederation(tmp_path / "federation")
+    federation.add("alice")
+    federation.add("carol", "carol.example.net")
+    home, bob = Home(tmp_path), federation.add("bob", "bob.example.org")
+    (tmp_path / "config.json").write_text('{"alerts": {"not_always_on": ["alice", "carol@example.net"]}}')
+    assert [found.subject for found in ConfigChanges(home, home.config(), bob).findings()] == []

@@ -18,7 +18,7 @@ def parse_machine_names(labels: Iterable[str], own: FederatedAddress, federation
     for text in labels:
         name, at, domain = text.strip().lower().partition("@")
         if at:
-            names.add(f"{name}.{federation}" if domain == federation else f"{name}@{domain}")
+            names |= {f"{name}.{domain}", f"{name}@{domain}"}
         elif "." in name:
             names.add(name)
         else:

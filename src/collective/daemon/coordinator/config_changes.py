@@ -74,7 +74,7 @@ class ConfigChanges:
         for member in self.catalog.reader.members():
             known |= {member.domain, *(node.address for node in (member.record.nodes if member.record else ()))}
         for name in self.config.alerts.not_always_on:
-            if not known & parse_machine_names([name], own, own.domain.partition(".")[2]):
+            if not known & parse_machine_names([name], own, self.catalog.reader.federation_domain()):
                 yield name
 
     def _compare(self) -> Iterator[Finding]:
