@@ -495,6 +495,13 @@ async def test_an_invite_names_what_every_member_may_do_also_for_a_domain_of_its
     assert reply.notes == [f"alice@{FEDERATION} gives *@{FEDERATION} read in /media: the newcomer too"]
 
 
+async def test_an_invite_names_a_grant_to_all_once(world: World) -> None:
+    """It also counts for the DataStores inside its own."""
+    datastores.create_datastore(world.alice.writer, b"/media/films", feed_pb2.MEDIA, 2, {})
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"*@{FEDERATION}")
+    assert len((await world.inviter().create(Caller(None), admission_pb2.CreateInviteRequest())).notes) == 1
+
+
 async def test_a_deputy_does_not_take_over_from_another_that_answers(world: World) -> None:
     """carol learns that bob has taken over only when she fetches the root feed."""
     bob, carol = world.federation.add("bob"), world.federation.add("carol")

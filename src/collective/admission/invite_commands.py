@@ -77,7 +77,7 @@ class InviteCommands:
         code, invite = new_invite(terms)
         await self.home.publish(self.catalog, invite)
         reply = self.home.code_reply(code, terms)
-        reply.notes.extend([*self._reach_notes(), *self._pattern_notes(terms)])
+        reply.notes.extend([*self._reach_notes(), *dict.fromkeys(self._pattern_notes(terms))])
         return reply
 
     async def list(self, caller: Caller, request: admission_pb2.ListInvitesRequest) -> admission_pb2.ListInvitesReply:
@@ -170,7 +170,7 @@ class InviteCommands:
             )
 
     def _pattern_notes(self, terms: admission_pb2.InviteTerms) -> Iterable[str]:
-        """Grants to patterns that will count for the newcomer too."""
+        """Grants to patterns that will count for the newcomer too, once for each DataStore that they cover."""
         guest = terms.for_domain or f"newcomer.{self.home.federation_domain}"
         coordinator = parse_address(f"coord@{guest}")
         for store in self.catalog.reader.datastores():
