@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from support.clocks import ManualClock
 from support.power import synced_inodes
 
+from collective.cli.main import main
 from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound
 from collective.daemon import audit_log
@@ -300,3 +301,14 @@ def test_new_hashes_do_not_hide_that_a_line_was_changed(full_log: AuditLog, tmp_
     old.write_bytes(old.read_bytes().replace(b"Grant", b"Revoke", 1))
     full_log.note("file.opened", path="x" * 2000)
     assert "audit.damaged" in changes(tmp_path)
+
+
+def test_damaged_lines_do_not_hide_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A flipped bit mostly leaves valid JSON."""
+    (tmp_path / "identity").mkdir()
+    (tmp_path / "identity" / "coord.crt").touch()
+    line = '{"time": "2999-01-01T00:00:00Z", "event": "Leave"}'
+    damaged = [line.replace("time", "tame"), line.replace("event", "evenu"), line.replace("-01T", "-41T"), "7"]
+    (tmp_path / "audit.jsonl").write_text("\n".join([*damaged, line]))
+    main(["--home", str(tmp_path), "audit", "--since", "1d"])
+    assert capsys.readouterr().out == "2999-01-01T00:00:00Z  Leave\n"

@@ -48,11 +48,10 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
     for line in chain(*logs):
         try:
             document: dict[str, Any] = json.loads(line)
-        except ValueError:
+            moment = datetime.datetime.fromisoformat(document["time"]).timestamp()
+        except (ValueError, LookupError, TypeError):
             continue  # `--verify` names it
-        if earliest and datetime.datetime.fromisoformat(document["time"]).timestamp() < earliest:
-            continue
-        if _is_about(document, member, path):
+        if "event" in document and moment >= earliest and _is_about(document, member, path):
             found.append(document)
     print_result({"entries": found}, map(_line, found))
 
