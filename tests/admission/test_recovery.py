@@ -189,7 +189,7 @@ def test_the_removal_of_a_stolen_home_is_asked_for_when_its_successor_has_the_ke
     datastores.grant(world.bob.writer, b"/private", [feed_pb2.READ], "carol@media.collective")
     world.federation.sync()
     (finding,) = stolen_homes(world.alice.writer)
-    assert finding.mend.endswith("collective federation remove bob")
+    assert finding.mend.endswith("collective federation remove bob.media.collective")
 
 
 def test_the_owner_sees_which_homes_have_the_backup(world: World) -> None:

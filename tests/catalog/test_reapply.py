@@ -339,7 +339,7 @@ def test_deletion_waits_for_an_excused_member_whose_admission_was_lost(
     federation.exchange("alice", "bob", "carol")
     assert not alice.writer.unverified_feeds()
     (reason,) = deletion_waits_for(alice.writer)
-    assert reason.endswith(f"--member dave --out FILE, then collective federation remove {dave}")
+    assert reason.endswith(f"--member {dave} --out FILE, then collective federation remove {dave}")
     if returns:
         note_late_answer(alice.writer, dave)
     else:

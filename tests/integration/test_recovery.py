@@ -285,7 +285,7 @@ def test_a_stolen_home_goes_on_under_another_name(federation: Federation, tmp_pa
         alice.start()
         wait_for(lambda: "replaced" in str(alice.status()["findings"]), "the stolen machine to be refused")
         (asked,) = [one for one in carol.status()["findings"] if one["kind"] == "stolen"]
-        assert asked["mend"].endswith("collective federation remove alice")
+        assert asked["mend"].endswith("collective federation remove alice.media.collective")
         carol.ok("federation", "remove", "alice", "--now")
         owners = lambda: {one["owner"] for one in new.ok("datastore", "list", "--json").json["datastores"]}  # noqa: E731
         wait_for(lambda: owners() == {"alice-2@media.collective"}, "alice-2 to own everything")

@@ -188,7 +188,7 @@ def join(
         say(f"Shared with it: {', '.join(readable)}.")
     if confirmed_by:
         say(f"Access begins when {member_identity(confirmed_by)} has confirmed it is you:")
-        say(f"  collective federation invite confirm {joined.member_domain.partition('.')[0]}")
+        say(f"  collective federation invite confirm {joined.member_domain}")
     _print_next_steps(home)
 
 

@@ -173,7 +173,7 @@ def recover(
     say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} owned.")
     say("Rights that friends granted to the old name do not come along: ask for them again.")
     say("The home that admits members is asked to remove the old one. This home then adopts its DataStores:")
-    say(f"  collective federation remove {old.partition('.')[0]}")
+    say(f"  collective federation remove {old}")
     say(next_start(home))
     say("Make new recovery words too: collective recovery setup")
     print_result({"member": new, "in_place_of": old, "home": str(home.path)})

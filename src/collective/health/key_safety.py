@@ -76,7 +76,6 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
         old, new = member_identity(one.asked), one.notice.successor
         if one.asked != one.notice.member_domain or not {one.asked, new} <= there:  # a member may write any name
             continue
-        name = one.asked.partition(".")[0]
         lacking = not_handed_over(writer.reader, one.asked, new)
         if lacking and (signs or new == writer.own_domain):
             yield Finding(
@@ -90,14 +89,14 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
             )
         elif signs:
             what = f"the home of {old} was stolen, and {member_identity(new)} goes on in its place"
-            mend = f"if that is so, shut the thief out: collective federation remove {name}"
+            mend = f"if that is so, shut the thief out: collective federation remove {one.asked}"
             yield Finding("warning", what, mend, "stolen", one.asked)
         elif new == writer.own_domain:
             signer = member_identity(writer.reader.root_state().signer or "")
             yield Finding(
                 "note",
                 f"the DataStores of {old} are yours when that member is removed",
-                f"ask {signer or 'whoever admits members'} for it: collective federation remove {name}",
+                f"ask {signer or 'whoever admits members'} for it: collective federation remove {one.asked}",
                 "stolen",
                 one.asked,
             )

@@ -20,7 +20,7 @@ def rollback_waits_for(writer: FeedWriter) -> list[str]:
     for domain in unanswered(writer):
         remove = f"collective federation remove {domain}"
         if domain not in writer.reader.active_members():  # its admission was lost
-            remove = f"collective federation bundle --member {domain.partition('.')[0]} --out FILE, then {remove}"
+            remove = f"collective federation bundle --member {domain} --out FILE, then {remove}"
         found.append(
             f"{domain} has not answered since this home's database was set back: start that home, or if it is gone for"
             f" good, at the home that admits members: {remove}"
