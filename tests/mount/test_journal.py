@@ -815,10 +815,10 @@ async def test_compaction_copies_an_operation_as_it_was_rewritten(
     journal = await place.open()
     seq = journal.append_operation(STORE, operation(b"old"))
     end_segment(journal)
-    journal.rewrite_operation(seq, STORE, new := operation(b"new"))
+    journal.rewrite_operation(seq, STORE, new := operation(b"new"), in_doubt=True)
     monkeypatch.setattr(journal.space, "mostly_over", lambda live_bytes: True)
     assert await journal.compact()
-    assert (await place.open(path=place.copy("killed"))).recovered == (OperationRecord(seq, STORE, new),)
+    assert (await place.open(path=place.copy("killed"))).recovered == (OperationRecord(seq, STORE, new, in_doubt=True),)
 
 
 async def test_a_removed_file_stays_removed_when_its_segment_is_written_again(place: Place) -> None:

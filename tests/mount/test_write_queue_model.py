@@ -300,3 +300,74 @@ def test_an_exclusive_create_whose_answer_is_lost_keeps_its_content(tmp_path: Pa
         assert await library(homes, homes.alice.catalog.reader) == {"note": (file().mode, 1, b"text")}
 
     play(tmp_path, story)
+
+
+async def remove_or_save(homes: Homes, mount: Mount, saved: bytes | None) -> None:
+    """Remove `text`, or rename a file with the content `saved` over it. Nothing else may be left at the owner's."""
+    if saved is None:
+        await mount.files.unlink(top(mount), b"text")
+    else:
+        await append(mount, (top(mount), b"next"), saved)
+        await mount.files.rename((top(mount), b"next"), (top(mount), b"text"), 0)
+    await drained(homes, mount)
+    assert await library(homes, homes.alice.catalog.reader) == ({"text": (file().mode, 1, saved)} if saved else {})
+    assert not homes.events.named("submit.refused")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("saved", [None, b"new"])
+@pytest.mark.parametrize(("call", "is_killed"), [("link", False), ("rename", False), ("rename", True)])
+def test_a_name_whose_answer_is_lost_can_be_removed_before_the_upload(
+    tmp_path: Path, call: str, is_killed: bool, saved: bytes | None
+) -> None:
+    async def story(homes: Homes) -> None:
+        async def close_meanwhile(*request: object) -> object:
+            homes.alice.commits.receive = receive
+            mount.files.release(opened.handle)
+            return await receive(*request)
+
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            draft, text = (top(mount), b"draft"), (top(mount), b"text")
+            opened, node = await mount.files.create(*draft, file(), os.O_RDWR)
+            await drained(homes, mount)
+            await mount.files.write(opened.handle, 0, b"x" * 5000)
+            homes.away_until.update(dict.fromkeys(["answers", "feed", "node", "reservations"], now() + 30))
+            receive, homes.alice.commits.receive = homes.alice.commits.receive, close_meanwhile
+            if call == "link":
+                await mount.files.link(node.ino, *text)
+                await mount.files.unlink(*draft)
+            else:
+                await mount.files.rename(draft, text, RENAME_NO_REPLACE)
+            if not is_killed:
+                await remove_or_save(homes, mount, saved)
+                return
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            await remove_or_save(homes, mount, saved)
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("state", ["open", "empty"])
+def test_a_name_that_a_dead_mount_has_sent_can_be_removed_before_it_is_committed(tmp_path: Path, state: str) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            draft, text = (top(mount), b"draft"), (top(mount), b"text")
+            await append(mount, text, b"old")
+            opened, _ = await mount.files.create(*draft, file(), os.O_RDWR)
+            await drained(homes, mount)
+            await homes.bob.writer_thread.acquire()
+            asyncio.get_running_loop().call_later(15, homes.bob.writer_thread.release)
+            if state == "open":
+                await mount.files.write(opened.handle, 0, b"x" * 5000)
+            await mount.files.rename(draft, text, 0)
+            await asyncio.sleep(2)
+            homes.away_until["node"] = now() + 30
+            if state == "empty":
+                await append(mount, draft, b"y" * 5000)
+                await mount.files.rename(draft, text, 0)
+            shutil.copytree(tmp_path / "journals", tmp_path / "killed")
+        async with homes.bob.mounted(tmp_path / "killed") as mount:
+            await remove_or_save(homes, mount, None)
+
+    play(tmp_path, story)

@@ -66,7 +66,8 @@ class Commits:
         do."""
         await self._write_back.throttle(store.feed_id, is_removal=is_removal)
         own = store.owner == self._own_domain
-        unanswered: feed_pb2.TreeOperation | None = None  # its owner may have committed it
+        unanswered: feed_pb2.TreeOperation | None = None
+        in_doubt = False  # it was submitted, so its owner may have committed it
         while True:
             if unanswered is not None and self._view.committed.has_change(unanswered.id):
                 self._view.committed.refresh()
@@ -85,22 +86,30 @@ class Commits:
                 try:
                     if exclusive and await self._record_reserved(store, planned, plan):
                         return planned[0]
-                    return await self._compare_and_set(store, planned)
+                    await self._write_back.before(store.feed_id, planned[0], of_directory=planned[1])
+                    in_doubt = True
+                    return await self._submit(store, planned[0])
                 except Unreachable:
                     unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
-            if await self._record(store, *planned):
-                if unanswered is not None:
-                    self._write_back.keep_content_separate(store.feed_id, unanswered)
+            if await self._record(store, *planned, in_doubt=in_doubt):
                 return planned[0]
 
     async def _record(
-        self, store: DataStore, operation: feed_pb2.TreeOperation, of_directory: bool, *, promised: bool = False
+        self,
+        store: DataStore,
+        operation: feed_pb2.TreeOperation,
+        of_directory: bool,
+        *,
+        promised: bool = False,
+        in_doubt: bool = False,
     ) -> bool:
         """Journal the operation and show it, without waiting. False: the journal was full and has room now, so the plan
-        must run again. `promised`: its owner has reserved the name that it makes. Raises: Full."""
+        must run again. The flags are those of `WriteBack.change`. Raises: Full."""
         try:
-            seq = self._write_back.change(store.feed_id, operation, of_directory=of_directory, promised=promised)
+            seq = self._write_back.change(
+                store.feed_id, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt
+            )
         except Full:
             await self._write_back.journal.make_room()
             return False
@@ -144,6 +153,9 @@ class Commits:
             return None
         operation, of_directory = planned
         await self._write_back.before(store.feed_id, operation, of_directory=of_directory)
+        return await self._submit(store, operation)
+
+    async def _submit(self, store: DataStore, operation: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
         change = submit_pb2.StagedOperation(operation=operation)
         (outcome,) = await self._committer.submit(store.feed_id, [change], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):

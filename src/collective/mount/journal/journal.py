@@ -117,13 +117,13 @@ class Journal:
         return self._next_seq - 1
 
     def append_operation(
-        self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False
+        self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False, in_doubt: bool = False
     ) -> int:
         """A change of the tree; its seq. It is journalled when this returns. `of_directory`: what it makes, moves or
         removes is a directory. Raises: Full, Unreachable (the disk fails); nothing was appended then."""
         if self.space.far_over:
             raise Full("the mount's journal is full", "see `collective status`: what keeps it from being sent?")
-        flags = records.OF_DIRECTORY if of_directory else 0
+        flags = (records.OF_DIRECTORY if of_directory else 0) | (records.IN_DOUBT if in_doubt else 0)
         return self._append(Kind.OPERATION, flags, store_id, operation.SerializeToString())
 
     async def append_write(
@@ -164,11 +164,14 @@ class Journal:
         """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
 
-    def rewrite_operation(self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+    def rewrite_operation(
+        self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation, *, in_doubt: bool = False
+    ) -> None:
         """Replace a file's live operation. It is written with the next record, atomically with all that is rewritten,
         settled or disowned until then."""
-        payload = self._live.rewritten[seq] = store_id + operation.SerializeToString()
-        self._held_rewrites += records.pack_record(Kind.OPERATION, 0, seq, payload)
+        flags, payload = records.IN_DOUBT if in_doubt else 0, store_id + operation.SerializeToString()
+        self._live.rewritten[seq] = flags, payload
+        self._held_rewrites += records.pack_record(Kind.OPERATION, flags, seq, payload)
         self._unrecorded = self._unrecorded or [0]  # the settlement is the commit record
 
     def write_held(self) -> None:
@@ -315,13 +318,12 @@ class Journal:
         return number not in self._segments
 
     def _write_again(self, one: LiveRecord) -> None:
-        flags = one.flags
+        flags, payload = self._live.rewritten.get(one.seq, (one.flags, one.payload))
         if self._live.is_disowned(one.seq):
             if not one.data_bytes:  # only data is read back
                 self.settle([one.seq])
                 return
             flags |= records.UNOWNED
-        payload = self._live.rewritten.get(one.seq, one.payload)
         self._append(one.kind, flags, payload, data_bytes=one.data_bytes, seq=one.seq)
 
     async def close(self) -> None:

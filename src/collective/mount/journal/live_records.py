@@ -37,8 +37,8 @@ class LiveRecords:
         self._segments = segments
         self._places: dict[int, RecordLocation] = {}
         self._disowned: set[int] = set()
-        self.rewritten: dict[int, bytes] = {}
-        """Payloads that supersede the one at a record's location."""
+        self.rewritten: dict[int, tuple[int, bytes]] = {}
+        """Flags and payloads that supersede those at a record's location."""
         self.size_bytes = 0
         """About what it would take to write all of them again."""
 

@@ -25,6 +25,7 @@ CHECKSUM_BYTES = 8
 STORE_ID_BYTES = 32
 JOINED_BYTES = 64 << 10  # copying less costs less than handing over one buffer more
 OF_DIRECTORY = 1  # flag of an operation: what it names is a directory
+IN_DOUBT = 2  # flag of an operation: it was submitted, and may be committed unknown to the mount
 UNOWNED = 1  # flag of a write or truncation: the file has no name any more, nothing of it outlives the mount
 PROVISIONAL = 1  # flag of a base: it was sent while the file was being written, its last version is still due
 
@@ -68,6 +69,7 @@ class OperationRecord(NamedTuple):
     store_id: bytes
     operation: feed_pb2.TreeOperation
     of_directory: bool = False
+    in_doubt: bool = False
 
 
 class WriteRecord(NamedTuple):
@@ -258,8 +260,8 @@ def _decode(header: Header, payload: bytes, segment: int, position: int) -> Reco
     seq, flags = header.seq, header.flags
     match header.kind:
         case Kind.OPERATION:
-            operation = feed_pb2.TreeOperation.FromString(payload[STORE_ID_BYTES:])
-            return OperationRecord(seq, payload[:STORE_ID_BYTES], operation, bool(flags & OF_DIRECTORY))
+            store_id, operation = payload[:STORE_ID_BYTES], feed_pb2.TreeOperation.FromString(payload[STORE_ID_BYTES:])
+            return OperationRecord(seq, store_id, operation, bool(flags & OF_DIRECTORY), bool(flags & IN_DOUBT))
         case Kind.WRITE:
             ino, offset, time_ns = _WRITE.unpack_from(payload)
             size = len(payload) - _WRITE.size

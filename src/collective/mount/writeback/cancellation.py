@@ -39,7 +39,7 @@ def cancel_names(number: int, operations: Sequence[feed_pb2.TreeOperation]) -> d
         if old.rename.flags & RENAME_EXCHANGE or old.rename.inode == old.rename.replaced_inode == number:
             return {}
         places = named_places(old)
-        gives_name = number in (old.rename.inode, old.link.inode)
+        gives_name = named_by(old) == number
         if not places:  # attributes of a file that may be unlinked by now
             if withheld:
                 rewrites[position] = Rewrite()
@@ -102,6 +102,11 @@ def _without_change(old: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
 def expectations_of(number: int, operations: Iterable[feed_pb2.TreeOperation]) -> list[feed_pb2.Expectation]:
     """The content that a file is expected to have at its removal, if one of the operations states it."""
     return [one for operation in operations for one in operation.expectations if one.content.inode == number][:1]
+
+
+def named_by(operation: feed_pb2.TreeOperation) -> int:
+    """The inode that an operation renames or links, or 0."""
+    return operation.rename.inode or operation.link.inode
 
 
 def unlinked_by(operation: feed_pb2.TreeOperation) -> int:

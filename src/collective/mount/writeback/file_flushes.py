@@ -351,7 +351,7 @@ class FileFlusher:
             change = committed.operation.set_content
             item.operation.ClearField("expectations")
             expect_content(item.operation, change.inode, change.content)
-            self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation)
+            self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=item.in_doubt)
 
     async def _store(self, flush: Flush) -> None:
         """Upload the content, journal its operation and give that to the queue; tried again until it works."""

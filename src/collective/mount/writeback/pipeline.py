@@ -32,12 +32,12 @@ from collective.mount.coordinator_interface import Author, Committer
 from collective.mount.journal.journal import THREAD_BYTES, Journal
 from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
-from collective.mount.writeback.cancellation import unlinked_by
+from collective.mount.writeback.cancellation import named_by, unlinked_by
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
-from collective.mount.writeback.recovery import take_up
+from collective.mount.writeback.recovery import is_empty, take_up
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
@@ -190,27 +190,29 @@ class WriteBack:
     # ------------------------------------------------------------ changes
 
     def change(
-        self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False, promised: bool = False
+        self,
+        store_id: bytes,
+        operation: feed_pb2.TreeOperation,
+        *,
+        of_directory: bool = False,
+        promised: bool = False,
+        in_doubt: bool = False,
     ) -> int:
         """A change of the tree: in the journal when this returns, with its seq. `promised`: its owner has reserved the
-        name that it makes. Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable
-        (the disk); nothing happened then."""
+        name that it makes. `in_doubt`: its owner may have committed it, and ignores whatever else comes under its id.
+        Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable (the disk); nothing
+        happened then."""
         if self._closing:
             self._send_closing()
-        seq = self.journal.append_operation(store_id, operation, of_directory=of_directory)
+        seq = self.journal.append_operation(store_id, operation, of_directory=of_directory, in_doubt=in_doubt)
         queue = self._queue(store_id)
-        item = queue.add_operation(seq, operation, of_directory=of_directory, promised=promised)
+        item = queue.add_operation(seq, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt)
         if operation.HasField("create") and not of_directory:
             queue.creates[operation.create.inode] = item
-            item.takes_content = True
+            item.takes_content = not in_doubt
         else:
             self._also_changes_content(store_id, operation)
         return seq
-
-    def keep_content_separate(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
-        """Add no content to this queued create: the owner may have committed its id, and ignores a repetition."""
-        if (create := self._queue(store_id).creates.get(operation.create.inode)) is not None:
-            create.takes_content = False
 
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
@@ -399,7 +401,7 @@ class WriteBack:
         or link is queued, which would show the file without its content."""
         number = file.ino & NUMBER_MASK
         operations = self._queue(file.store_id).operations_on(number)
-        if not any(number in (one.rename.inode, one.link.inode) for one in operations):
+        if number not in map(named_by, operations):
             self.journal.disown(self._contents.records_of(file))
         flushes = self._contents.flushes_of(file.ino)
         if flushes and flushes[-1].is_needed and file.is_marked and not file.writers and self._may_finish(file):
@@ -680,10 +682,25 @@ class WriteBack:
                 self._answered,
                 self._needs_room,
                 self._contents.upload_again,
+                self._mark_in_doubt,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))
         return queue
+
+    def _mark_in_doubt(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
+        """Journal which renames and links are sent without their file's whole content. After a crash the next mount
+        would take them for unsent, and might cancel them while the coordinator still commits the batch."""
+        for item in batch:
+            if not (number := named_by(item.operation)) or item.of_directory:
+                continue
+            if (file := self.dirty.find(queue.store_id, number)) is None:
+                has_content = not is_empty(self._library, queue.store_id, number)
+            else:
+                ahead = (one for one in self._contents.flushes_of(file.ino) if one.item.ticket < item.ticket)
+                has_content = any(one.is_final and one.covers(file) for one in ahead)
+            if not has_content:
+                self.journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=True)
 
     def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""

@@ -51,8 +51,8 @@ def take_up(
     _restore_times(operations, dirty, contents)
     for record in operations:
         if record.seq not in merged:
-            add = queue_of(record.store_id).add_operation
-            steps.append((record.seq, 0, partial(add, record.seq, record.operation, of_directory=record.of_directory)))
+            add = partial(queue_of(record.store_id).add_operation, record.seq, record.operation)
+            steps.append((record.seq, 0, partial(add, of_directory=record.of_directory, in_doubt=record.in_doubt)))
     places: dict[int, int] = {}
     for flush in flushes:
         queue, file = queue_of(flush.store_id), files.get(flush.ino)
@@ -101,12 +101,13 @@ def _saves_without_content(
     for record in reversed(operations):
         saved, replaced = record.operation.rename.inode, record.operation.rename.replaced_inode
         key = record.store_id, replaced
-        if replaced and (record.store_id, saved) in unsent and key not in unsent and _is_empty(library, *key):
+        if replaced and (record.store_id, saved) in unsent and key not in unsent and is_empty(library, *key):
             unsent.add(key)
             yield key
 
 
-def _is_empty(library: Reader, store_id: bytes, number: int) -> bool:
+def is_empty(library: Reader, store_id: bytes, number: int) -> bool:
+    """Whether the library has no bytes of a file."""
     try:
         return not library.tree.get(located(library.store(store_id), number)).size_bytes
     except CollectiveError as error:

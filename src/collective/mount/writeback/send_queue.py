@@ -37,7 +37,7 @@ from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
 from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
-from collective.mount.writeback.cancellation import cancel_names, expectations_of, unlinked_by, without_effect
+from collective.mount.writeback.cancellation import cancel_names, expectations_of, named_by, unlinked_by, without_effect
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
 
@@ -71,6 +71,8 @@ class QueuedChange:
     change: submit_pb2.StagedOperation | None
     mtime_ns: int | None = None
     takes_content: bool = False  # a create that no batch has: the file's content may go with it
+    of_directory: bool = False
+    in_doubt: bool = False  # it was submitted before it came into this queue, and may be committed
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
@@ -97,6 +99,7 @@ class StoreQueue:
     _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
     # puts back the contents that it can upload, and marks the others as discarded
     _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: None
+    _before_sending: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, batch: None
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
@@ -142,12 +145,17 @@ class StoreQueue:
         self._notify_sender()
 
     def add_operation(
-        self, seq: int, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
+        self,
+        seq: int,
+        operation: feed_pb2.TreeOperation,
+        *,
+        of_directory: bool,
+        promised: bool = False,
+        in_doubt: bool = False,
     ) -> QueuedChange:
         """As `add`, of the journal's record `seq`."""
-        item = QueuedChange(
-            [seq], submit_pb2.StagedOperation(operation=operation, promised=promised), operation_seq=seq
-        )
+        change = submit_pb2.StagedOperation(operation=operation, promised=promised)
+        item = QueuedChange([seq], change, of_directory=of_directory, in_doubt=in_doubt, operation_seq=seq)
         self._index(item)
         self.add(item, keys_of(operation, of_directory=of_directory))
         if operation.HasField("unlink") or operation.rename.replaced_inode:
@@ -193,9 +201,14 @@ class StoreQueue:
         """Rewrite what follows the `ticket` of a discarded, uncommitted content (cancellation). Returns what changed.
 
         A replaced file stays in the library for longer then. The seq that hides it from this mount's programs moves to
-        the operation that removes it.
+        the operation that removes it. A rename or link in doubt stays, with all before it: if the owner has committed
+        it, the rewritten removal would miss the file.
         """
-        later = (item for item in self._by_inode.get(number, ()) if item.ticket > ticket)
+        queued = self._by_inode.get(number, ())
+        ticket = max(
+            [ticket, *(item.ticket for item in queued if item.in_doubt and named_by(item.operation) == number)]
+        )
+        later = (item for item in queued if item.ticket > ticket)
         # recovery may place a content before a rename that overtook it while the file was open
         items = sorted((item for item in later if not is_committed(item.operation.id)), key=attrgetter("ticket"))
         rewrites = cancel_names(number, [item.operation for item in items])
@@ -378,6 +391,7 @@ class StoreQueue:
             return None
 
         sent = [item for item in batch if item.change is not None]
+        self._before_sending(self, sent)
         refusals = {part[0]: error async for part, error in in_halves(sent, submit)}
         # no `await` until all is settled: a crash finds all of a batch settled, or nothing
         for item, outcome in outcomes.items():
