@@ -34,6 +34,7 @@ from collective.mount import writer
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange
 from collective.mount.writeback import send_queue
 from collective.transfer.writes import outbox_sender
+from collective.transfer.writes.name_reservations import RESERVED_SECONDS
 from collective.wire import feed_pb2
 
 
@@ -369,5 +370,18 @@ def test_a_name_that_a_dead_mount_has_sent_can_be_removed_before_it_is_committed
             shutil.copytree(tmp_path / "journals", tmp_path / "killed")
         async with homes.bob.mounted(tmp_path / "killed") as mount:
             await remove_or_save(homes, mount, None)
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+def test_the_owners_rename_waits_for_a_friends_reservations_and_not_for_her_upload(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        homes.lag_seconds["upload"] = 1e6
+        async with homes.alice.mounted(tmp_path / "hers") as hers, homes.bob.mounted(tmp_path / "his") as his:
+            await append(his, (top(his), b"film"), b"x" * 5000)
+            await his.files.make(top(his), b"reserved", folder())  # held behind the film
+            await append(hers, draft := (top(hers), b"draft"), b"y" * 5000)
+            await asyncio.wait_for(hers.files.rename(draft, (top(hers), b"text"), 0), RESERVED_SECONDS)
 
     play(tmp_path, story)

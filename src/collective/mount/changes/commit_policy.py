@@ -73,13 +73,16 @@ class Commits:
                 self._view.committed.refresh()
                 return unanswered
             keys = leased() if own else ()
-            if not self._leases.holds(keys):
-                if not await self._leases.past_outage(partial(self._leases.acquire, keys)):
-                    return await self._leases.past_outage(partial(self._compare_and_set, store, plan()))
+            is_leased = self._leases.holds(keys)
+            if not is_leased and await self._leases.past_outage(partial(self._leases.acquire, keys)):
                 continue  # what is seen now may ask for another one
             planned = plan()
             if planned is None:
                 return None
+            if not is_leased:
+                if self._write_back.depends_on_queued(store.feed_id, planned[0], of_directory=planned[1]):
+                    continue  # an upload may take minutes, and the lease comes sooner
+                return await self._leases.past_outage(partial(self._compare_and_set, store, planned[0]))
             if unanswered is not None:
                 planned = unanswered, planned[1]  # the owner ignores whatever else comes under a known id
             elif not own and (exclusive or _moves_folder_elsewhere(planned)):
@@ -88,7 +91,7 @@ class Commits:
                         return planned[0]
                     await self._write_back.before(store.feed_id, planned[0], of_directory=planned[1])
                     in_doubt = True
-                    return await self._submit(store, planned[0])
+                    return await self._compare_and_set(store, planned[0])
                 except Unreachable:
                     unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
@@ -147,15 +150,8 @@ class Commits:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))
 
-    async def _compare_and_set(self, store: DataStore, planned: Planned) -> feed_pb2.TreeOperation | None:
-        """Have the coordinator commit it now. Raises: OSError when it no longer fits; Unreachable."""
-        if planned is None:
-            return None
-        operation, of_directory = planned
-        await self._write_back.before(store.feed_id, operation, of_directory=of_directory)
-        return await self._submit(store, operation)
-
-    async def _submit(self, store: DataStore, operation: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
+    async def _compare_and_set(self, store: DataStore, operation: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
+        """Have the coordinator commit it now, past the queue. Raises: OSError when it no longer fits; Unreachable."""
         change = submit_pb2.StagedOperation(operation=operation)
         (outcome,) = await self._committer.submit(store.feed_id, [change], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):

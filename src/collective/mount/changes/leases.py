@@ -103,8 +103,9 @@ class Leases:
                 return False
             for key in keys:
                 if not self._valid(key):
+                    retry_at = self._now() + RETRY_SECONDS
                     await self._ask(key)
-                    if not self._valid(key):
+                    if not self._valid(key) and self._now() < retry_at:  # in a pause, others can reserve names there
                         await self._sleep(RETRY_SECONDS)
         return True
 

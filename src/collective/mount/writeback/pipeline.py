@@ -504,6 +504,11 @@ class WriteBack:
             while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
                 await self._finished_unless_stalled(queue, removals, is_patient=False)
 
+    def depends_on_queued(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
+        """Whether `before` has something to wait for."""
+        queue, keys = self._queue(store_id), keys_of(operation, of_directory=of_directory)
+        return bool(queue.schedule.concerning(keys) or queue.removals_of(operation.link.inode))
+
     def is_settled(self, store_id: bytes, inode: int) -> bool:
         """Whether `settle` has nothing to wait for."""
         queue = self._queues.get(store_id)
