@@ -419,7 +419,7 @@ BUGS: dict[str, Plant] = {
 
 # A seed that finds it, mostly the first that does (`test_bugs` hunts them all by hand). An epoch that counts from the
 # head needs a rare story: it has no seed here. Nor have overlooked gaps, which `test_relay` finds, and numbers from
-# an old copy, which `test_waking_model` finds.
+# an old copy, which `test_findings` finds.
 FOUND_BY: dict[str, int] = {
     "differences_are_not_compared": 0,
     "pulls_are_never_over": 9,

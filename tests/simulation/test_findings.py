@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 
 import pytest
+from simulation.bugs import BUGS
 from simulation.chance import seeded
 from simulation.checkers import Checkers
 from simulation.homes import Home, Life
@@ -19,6 +21,7 @@ from support.catalogs import put
 from support.seeds import seeds
 
 from collective.catalog import datastores, maintenance
+from collective.catalog.commit import inode_numbers
 from collective.catalog.recovery import return_entries
 from collective.core.address import member_identity
 from collective.gossip import anti_entropy
@@ -240,6 +243,33 @@ def test_an_epoch_based_on_an_old_backup_reaches_everybody(street: Street) -> No
     for one in (bob, carol):
         for name in (b"after", *(b"told-%d" % number for number in range(40))):
             assert one.catalog.reader.tree.find(b"/bob/" + name) is not None, f"{one.label} lost {name.decode()}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("street", [0], indirect=True)
+@pytest.mark.parametrize("has_bug", [False, True])
+def test_a_restored_database_repeats_no_inode_number(
+    street: Street, monkeypatch: pytest.MonkeyPatch, has_bug: bool
+) -> None:
+    """bob leases a block after his backup, and another after restoring it. Few random stories do both."""
+    if has_bug:
+        BUGS["numbers_go_on_from_the_old_copy"](monkeypatch)
+    bob = named(street, "bob")
+    street.run(5)
+    store, lost = store_of(bob), [b"one", b"two", b"three"]
+    inode_numbers.take_numbers(bob.catalog.writer, store, inode_numbers.BLOCK_COUNT)
+    bob.keep_copy()
+    for name in lost:
+        write(bob, name)
+    street.run_until(lambda: unlevel(street, store), 60)
+    bob.set_back(bob.copies[0])
+    bob.start(*street.homes)
+    assert maintenance.maintain(bob.catalog.writer, bob.wall())
+    write(bob, b"after")
+    street.run(5)
+    street.run_until(lambda: unlevel(street, store), 60)
+    with pytest.raises(AssertionError) if has_bug else nullcontext():
+        assert all(bob.catalog.reader.tree.find(b"/bob/" + name) for name in (*lost, b"after"))
 
 
 def test_a_feed_that_nobody_was_told_of_is_given_up_once(street: Street) -> None:
