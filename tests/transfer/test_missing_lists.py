@@ -18,6 +18,7 @@ from collective.catalog.holdings import versions_with_chunks
 from collective.catalog.hosted import hosted_here
 from collective.catalog.recovery import return_entries
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.catalog.snapshots import create
 from collective.cli.report_text import returning_lines
 from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
@@ -163,9 +164,9 @@ async def test_so_does_what_a_removed_member_released(world: World) -> None:
 
 
 async def test_a_list_missing_in_an_own_datastore_stops_the_round(world: World) -> None:
-    """Its user can store the file again or remove it."""
+    """`status` shows the message alone, so that has the remedy."""
     world.append(world.bob, layouts=[a_layout(members=[world.bob.own_domain])])
-    with pytest.raises(NotFound, match="list of chunks was lost"):
+    with pytest.raises(NotFound, match=r"list of chunks was lost.*collective federation remove"):
         await world.deletion.sweep()
 
 
@@ -214,6 +215,29 @@ async def test_status_names_an_own_file_whose_list_is_lost_until_it_is_given_up(
     assert not world.findings()
     await world.days_pass(8)
     assert not world.disk.chunks
+
+
+async def test_an_older_snapshot_whose_list_is_lost_is_replaced(world: World) -> None:
+    """It stops every round, and no command can give it up."""
+    writer, store = world.bob.writer, world.store_of(world.bob)
+
+    def make_snapshot(**fields: Any) -> list[feed_pb2.Layout]:
+        layouts = [a_layout(members=[writer.own_domain], **fields) for _ in range(2)]
+        create.point_to(writer, store, create.fold(writer, store), *layouts)
+        return layouts
+
+    pages = world.held(world.bob, needed := world.chunk()).pages
+    older = make_snapshot()
+    make_snapshot(pages=pages)
+    holdings.lose(writer, [(store, layout.version_id) for layout in older])
+    world.released(world.alice)
+    with pytest.raises(NotFound):
+        await world.deletion.sweep()
+    assert create.due_for_snapshot(writer, 1000) == [store]
+    make_snapshot(pages=pages)
+    assert not create.due_for_snapshot(writer, 1000)
+    await world.days_pass(2)
+    assert set(world.disk.chunks) == {needed}
 
 
 def open_epoch(world: World) -> None:

@@ -155,7 +155,8 @@ def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ..
 
 def _list_is_lost() -> NotFound:
     return NotFound(
-        "a file was written or is held here whose list of chunks was lost with a database",
+        "a file's list of chunks was lost with a database: start the other homes, which may have it; if one is gone for"
+        " good, at the home that admits members: collective federation remove MEMBER",
         "files that cannot be read whole are to be stored again, or removed for good: see `status`",
     )
 

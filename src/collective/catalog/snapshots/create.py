@@ -26,7 +26,7 @@ def public_snapshot_key(feed_id: bytes) -> bytes:
 
 
 def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
-    """Own stores whose tree is all here, and whose newest snapshot is lost or lies `every` entries back."""
+    """Own stores whose tree is all here, and that have a lost snapshot, or whose newest lies `every` entries back."""
     rows = writer.database.rows(
         "SELECT f.feed_id, f.seq FROM feeds f JOIN members m ON m.domain = f.owner AND NOT m.removed"
         " WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq AND NOT f.forked",
@@ -41,7 +41,8 @@ def _is_due(kept: list[Snapshot], head_seq: int, every: int) -> bool:
         return head_seq >= every
     older, newest = kept[0], kept[-1]
     awaits_copy = older.is_hosted and not newest.is_hosted  # a further one would release it before it is copied
-    return not newest.copies or (head_seq - newest.base_seq >= every and not awaits_copy)
+    is_lost = not (older.copies and newest.copies)  # without its list of chunks, either one stops all deletion
+    return is_lost or (head_seq - newest.base_seq >= every and not awaits_copy)
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
