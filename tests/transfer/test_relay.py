@@ -18,6 +18,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES, decode_page
 from collective.core.observe import SILENT
+from collective.core.tasks import end_all
 from collective.identity import ComponentKind
 from collective.net.calls import NODE_STATUS, READ
 from collective.net.data.connection import DataConnection
@@ -26,7 +27,7 @@ from collective.net.methods import Caller, answered_by_release
 from collective.net.paths.table import PathTable
 from collective.transfer.content.holder import ConnectionPool, Holder
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.relay import ChunkPrefix, RelayService, relay_handlers
+from collective.transfer.nodes.relay import RANGES_PER_MEMBER, ChunkPrefix, RelayService, relay_handlers
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 BLOCKED = "127.0.0.1:1"  # nothing listens there
@@ -401,3 +402,33 @@ async def test_the_relay_spares_a_node_that_lacks_the_version(world: RelayWorld,
     await fetcher.close()
     await other.stop()
     assert len(asked) == (not is_silent)
+
+
+@pytest.mark.long
+async def test_a_silent_node_holds_up_no_read_of_another(world: RelayWorld) -> None:
+    """It is asked first, and has as many reads of this member as it may."""
+    silent, asked = RunningNode(world.parts, "alice", world.folder / "silent", "node-00"), asyncio.Semaphore(0)
+    await silent.start()
+
+    async def hang(*call: object) -> None:
+        asked.release()
+        await asyncio.Event().wait()
+
+    silent.answer_with({READ.number: hang})
+    world.directory._nodes.clear()
+    world.register(silent)
+    await world.put(world.behind, content := os.urandom(CHUNK))
+    fetcher, out = world.fetcher(), memoryview(bytearray(SEGMENT_BYTES))
+    source = await fetcher.open(world.reference())
+    stuck = [asyncio.create_task(source.fill(0, 0, 1, out)) for _ in range(RANGES_PER_MEMBER)]
+    try:
+        async with asyncio.timeout(5):
+            for _ in stuck:
+                await asked.acquire()
+            world.register(world.behind)
+            await source.fill(0, 0, 1, out)
+        assert out == content[:SEGMENT_BYTES]
+    finally:
+        await end_all(stuck)
+        await fetcher.close()
+        await silent.stop()

@@ -7,8 +7,8 @@ Once the node of a version is known, its disk is read directly if it is on this 
 
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
 coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
-Memory: a member's callers together have `RANGES_PER_MEMBER` ranges of up to 8 MiB under way, each data connection what
-its window admits, each stream one part of 1 MiB.
+A member's callers together have `RANGES_PER_MEMBER` ranges under way at each node, so a silent node holds up only its
+own. Memory: each data connection has what its window admits, and a member that many streams with one part of 1 MiB.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from collective.chunks import DiskReader, room_for
 from collective.chunks.encryption import run_bytes
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
+from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
+from collective.net.racing import first_to_succeed
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.routes import BUSY_DISK_SECONDS
 from collective.transfer.nodes.chunk_locator import ChunkLocator
@@ -72,7 +73,7 @@ class RelayService:
     disks: DiskReader | None = None
     """Of the nodes on this machine: what lies there is read without a call to the node."""
     relayed_bytes: int = 0
-    _gates: dict[str, asyncio.Semaphore] = field(
+    _gates: dict[str | tuple[str, str], asyncio.Semaphore] = field(  # by member, or by member and node
         default_factory=lambda: defaultdict(lambda: asyncio.Semaphore(RANGES_PER_MEMBER))
     )
     _turn: int = 0
@@ -89,22 +90,23 @@ class RelayService:
         # before the gate: a connection that takes nothing holds up itself alone
         buffer = await caller.memory(room_for(_answer_bytes(request, size)))
         node_of: dict[int, NodeRecord] = caller.state.setdefault("nodes", BoundedMap(HANDLES_PER_CONNECTION))
-        handle, nodes = request.handle, self.nodes.all()
-        async with self._gates[caller.peer.member_domain]:
-            node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
-            if node is None or not (found := await self._from_disk(node, request, size, buffer)):
-                node_of[handle], found = await self._from_nodes(request, size, buffer, node)
+        handle, nodes, member = request.handle, self.nodes.all(), caller.peer.member_domain
+        node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
+        if node is None or not (found := await self._from_disk(member, node, request, size, buffer)):
+            node_of[handle], found = await self._from_nodes(member, request, size, buffer, node)
         self.nodes.uplink.note_reader(caller, self.policy.member_domain)
         return lane_pb2.ReadReply(hash_bytes=len(found[0]), sealed_size_bytes=size).SerializeToString(), found
 
     async def _from_disk(
-        self, node: NodeRecord, request: lane_pb2.ReadRequest, size: int, buffer: memoryview
+        self, member: str, node: NodeRecord, request: lane_pb2.ReadRequest, size: int, buffer: memoryview
     ) -> tuple[bytes, memoryview] | None:
         """The hash list and the segments from the disk of a running node. None: the nodes have to be asked."""
         if self._own_disk is None or request.check or node.status is None:
             return None
         run = request.chunk_id, size, request.first_segment, request.segment_count
-        if found := await self._own_disk.read_of(node.address.local_part, run, buffer, hashes=request.with_hashes):
+        async with self._gates[member, node.address.local_part]:
+            found = await self._own_disk.read_of(node.address.local_part, run, buffer, hashes=request.with_hashes)
+        if found:
             self.relayed_bytes += len(found[1])
             node.directly_served_bytes += len(found[1])
         return found
@@ -128,7 +130,7 @@ class RelayService:
                     with_hashes=request.with_hashes and not start,
                     check=request.check and not start,
                 )
-                hashes, encrypted = await self._copy_from_nodes(part, size)
+                hashes, encrypted = await self._copy_from_nodes(member, part, size)
                 yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)
 
     async def read_beginnings(self, member: str, wanted: Sequence[ChunkPrefix]) -> list[tuple[bytes, bytes]]:
@@ -139,46 +141,56 @@ class RelayService:
             if self._own_disk is not None:
                 found = await self._own_disk.read_beginnings([one.node.address.local_part for one in wanted], asked)
             others = [(wanted[at].node, *asked[at]) for at, at_hand in enumerate(found) if at_hand is None]
-            from_nodes = iter(await asyncio.gather(*(self._beginning_from(*one) for one in others)))
+            from_nodes = iter(await asyncio.gather(*(self._beginning_from(member, *one) for one in others)))
             return [at_hand or next(from_nodes) for at_hand in found]
 
-    async def _beginning_from(self, node: NodeRecord, id_: bytes, size: int, segments: int) -> tuple[bytes, bytes]:
+    async def _beginning_from(
+        self, member: str, node: NodeRecord, id_: bytes, size: int, segments: int
+    ) -> tuple[bytes, bytes]:
         request = lane_pb2.ReadRequest(chunk_id=id_, segment_count=segments, with_hashes=True)
         try:
-            return await self._copy_from_nodes(request, size, node)
+            return await self._copy_from_nodes(member, request, size, node)
         except CollectiveError:
             return b"", b""
 
     async def _copy_from_nodes(
-        self, request: lane_pb2.ReadRequest, size: int, first: NodeRecord | None = None
+        self, member: str, request: lane_pb2.ReadRequest, size: int, first: NodeRecord | None = None
     ) -> tuple[bytes, bytes]:
         """The hash list, if it is asked for, and the encrypted segments. Raises as `_from_nodes`."""
         buffer = memoryview(bytearray(_answer_bytes(request, size)))
-        _, (hashes, encrypted) = await self._from_nodes(request, size, buffer, first)
+        _, (hashes, encrypted) = await self._from_nodes(member, request, size, buffer, first)
         return hashes, bytes(encrypted)
 
     async def _from_nodes(
-        self, request: lane_pb2.ReadRequest, size: int, buffer: memoryview, first: NodeRecord | None = None
+        self, member: str, request: lane_pb2.ReadRequest, size: int, buffer: memoryview, first: NodeRecord | None = None
     ) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
-        """Ask own nodes in turn, silent ones last, until one has it: that node, the hash list, and the segments in the
-        buffer. Raises: NotFound (none has), Unreachable (one does not answer)."""
+        """Ask own nodes in turn, silent ones last, and the next one early when an answer is late, until one has it:
+        that node, the hash list, and the segments in the buffer. Two nodes that have the chunk write the same bytes
+        there. Raises: NotFound (none has), Unreachable (one does not answer)."""
         request.handle = 0  # nodes answer their own coordinator without a ticket
         length = run_bytes(size, request.first_segment, request.segment_count)
         reasons: list[CollectiveError] = [no_such_chunk()]
-        for node in sorted(self.nodes.all(), key=lambda one: (one.status is None, one is not first)):
-            self._turn += 1
+
+        async def ask(node: NodeRecord) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
             try:
-                connection = await self.connections.get(node.location(), self._turn)
-                answer, got = await READ.ask_into(connection, request, BUSY_DISK_SECONDS, buffer)  # or until cancelled
-            except NotFound:
-                continue
-            except (Unreachable, Corrupt) as error:  # another node may have it, and whole
-                reasons = [error.bare()]
-                continue
+                async with self._gates[member, node.address.local_part]:
+                    self._turn += 1
+                    connection = await self.connections.get(node.location(), self._turn)
+                    answer, got = await READ.ask_into(connection, request, BUSY_DISK_SECONDS, buffer)
+            except CollectiveError as error:  # another node may have it, and whole
+                if not isinstance(error, NotFound):
+                    reasons[0] = error.bare()
+                raise
             if answer.sealed_size_bytes != size or got - answer.hash_bytes != length:
-                continue  # another chunk under the same id cannot be; a node that says so has none for us
+                raise no_such_chunk()  # another chunk under the same id cannot be
             self.relayed_bytes += length
             return node, (bytes(buffer[: answer.hash_bytes]), buffer[answer.hash_bytes : got])
+
+        if nodes := sorted(self.nodes.likeliest_first(), key=lambda one: (one.status is None, one is not first)):
+            try:
+                return await first_to_succeed([partial(ask, node) for node in nodes], lambda _: None)
+            except CollectiveError as error:
+                error.__traceback__ = None  # a reference cycle, which would keep the buffer
         if isinstance(reasons[0], NotFound) and self.awaits_node():
             raise Unreachable("a storage node of this home has not started yet")
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the buffer
