@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 
 import pytest
 from memory_library import ROOT_INO, MemoryNames, until
 
+from collective.core.observe import SILENT
+from collective.core.tasks import end_all
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.kernel import cache_invalidation
 
@@ -35,3 +38,29 @@ async def test_a_lost_announcer_is_told_and_the_counter_asked_instead(
     following.cancel()
     await asyncio.wait({following})
     assert following.cancelled()
+
+
+async def test_a_note_that_waits_for_a_silent_home_holds_up_no_other(
+    names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither one of its own batch, nor one of a later change."""
+    monkeypatch.setattr(cache_invalidation, "BATCH_SECONDS", 0.01)
+    silent, beside, later = map(Invalidation, (2, 3, 4))
+    back, notes = threading.Event(), []
+
+    def note(stale: Invalidation) -> None:
+        if stale == silent:
+            back.wait(5)
+        notes.append(stale)
+
+    invalidator = cache_invalidation.Invalidator(KernelCache(names, 5.0), note, SILENT)
+    following = asyncio.create_task(invalidator.follow_open_files([[later], [silent, beside]].pop))
+    invalidator._changed.set()
+    await until(lambda: beside in notes)
+    invalidator._changed.set()
+    await until(lambda: later in notes)
+    await end_all([following])
+    assert silent not in notes
+    back.set()
+    await invalidator.stop()
+    assert silent in notes

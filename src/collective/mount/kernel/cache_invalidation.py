@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import length_hint
 
 from collective.core.observe import Observer
-from collective.core.tasks import finish
+from collective.core.tasks import Tasks, finish
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
 from collective.mount.kernel.background_limit import REQUESTS
 from collective.mount.library_interface import Names
@@ -32,8 +33,8 @@ so notes have their own. They start on demand: each request that waits for a sil
 class Invalidator:
     """`note` makes the kernel forget one thing; it is called in a thread because it may wait for the kernel.
 
-    Nothing that goes wrong here ends the mount: what the kernel has cached runs out by itself. A call that is cancelled
-    while a note is on its way waits for it.
+    Nothing that goes wrong here ends the mount: what the kernel has cached runs out by itself. A note that waits
+    holds up others for BATCH_SECONDS. A cancelled call leaves its notes on the way, and `stop` waits for those.
     """
 
     kernel_cache: KernelCache
@@ -42,6 +43,11 @@ class Invalidator:
     on_change: Callable[[], None] = lambda: None  # called before anything is compared
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _batches: dict[asyncio.Future[None], list[Invalidation]] = field(default_factory=dict)
+    _sending: Tasks = field(default_factory=Tasks)
+
+    async def stop(self) -> None:
+        """No note is on its way when this returns."""
+        await self._sending.cancel()
 
     async def follow_changes(self, names: Names, changes: AsyncIterator[object] | None) -> None:
         """Runs until cancelled. `changes` yields whenever the counter may have grown; without it, and once it ended or
@@ -59,7 +65,7 @@ class Invalidator:
                         owed: float | None = 0.0
                         while owed is not None:  # twice at most, unless more was cached meanwhile
                             began = clock()
-                            await self._invalidate_stale(self.kernel_cache.stale(began))
+                            await self._invalidate_stale(self.kernel_cache.stale(began), BATCH_SECONDS)
                             owed = self.kernel_cache.owed_in(clock())
                             await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
             except Exception as failure:
@@ -72,7 +78,7 @@ class Invalidator:
         while await self._changed.wait():
             self._changed.clear()
             try:
-                compared = await self._invalidate_stale(stale_pages())
+                compared = await self._invalidate_stale(stale_pages(), BATCH_SECONDS)
                 await asyncio.sleep(compared * REST_PER_OPEN_FILE_SECONDS)
             except Exception as failure:
                 self.observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
@@ -88,12 +94,12 @@ class Invalidator:
             sent for sent, batch in self._batches.items() if any(one.ino == ino and one.name is None for one in batch)
         ]
 
-    async def _invalidate_stale(self, found: Iterable[Invalidation | None]) -> int:
-        """Returns how many were compared."""
+    async def _invalidate_stale(self, found: Iterable[Invalidation | None], seconds: float | None = None) -> int:
+        """Returns how many were compared. `seconds`: as for `_batch`."""
         rest, compared = iter(found), 0
         while True:
             end = compared + COMPARISONS_PER_BATCH
-            async with self._batch() as batch:
+            async with self._batch(seconds) as batch:
                 for stale in islice(rest, COMPARISONS_PER_BATCH):
                     compared += 1
                     if stale is not None:
@@ -109,14 +115,16 @@ class Invalidator:
             batch.extend(stale)
 
     @asynccontextmanager
-    async def _batch(self) -> AsyncIterator[list[Invalidation]]:
-        """What is added inside is sent at the end."""
+    async def _batch(self, seconds: float | None = None) -> AsyncIterator[list[Invalidation]]:
+        """What is added inside is sent at the end; after `seconds` that goes on in the background."""
         sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         batch = self._batches[sent] = []
         timeout = sent.get_loop().call_later(BATCH_SECONDS, self._end_waiting, sent)
         try:
             yield batch
-            await self._send(batch)
+            done, _ = await asyncio.wait({self._sending.start(self._send(batch))}, timeout=seconds)
+            for sending in done:
+                sending.result()
         finally:
             timeout.cancel()
             self._end_waiting(sent)
@@ -127,15 +135,18 @@ class Invalidator:
 
     async def _send(self, batch: list[Invalidation]) -> None:
         def send() -> None:
-            for stale in batch:
+            for stale in unsent:
                 self.note(stale)
 
-        if not batch:
-            await asyncio.sleep(0)
-            return
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        await finish(loop.run_in_executor(THREADS, send))
+        began, unsent = loop.time(), iter(batch)
+        threads: list[asyncio.Future[None]] = []
+        try:
+            while length_hint(unsent) and len(threads) < len(batch):  # a further thread passes a note that waits
+                threads.append(loop.run_in_executor(THREADS, send))
+                await asyncio.wait(threads[-1:], timeout=BATCH_SECONDS)
+        finally:
+            await finish(asyncio.gather(*threads))
         self.kernel_cache.taken_back(batch, began)
 
 

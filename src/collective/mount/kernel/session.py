@@ -183,6 +183,7 @@ async def _serving(
         with contextlib.suppress(asyncio.CancelledError):
             await keeper  # while requests are still answered
         await files.stop()
+        await invalidator.stop()
         if not serving.done():
             pyfuse3.terminate()
         await serving
