@@ -6,6 +6,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import PropertyMock
 
 import pytest
 from memory_library import MemoryNames, MemorySource, MemorySources, pattern_bytes, until
@@ -570,3 +571,25 @@ async def test_readers_keep_their_cache_beside_those_of_a_silent_home(
     assert sources.filled_bytes < 3 * size
     back.set()
     await waiting
+
+
+async def test_a_fetch_that_ends_costs_one_look_at_each_waiting_reader(
+    reader: ContentReader, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a look at each pair of them, the readers of a silent home take all of the mount's processor time."""
+    back, home, count = asyncio.Event(), PropertyMock(return_value="alice"), 30
+    monkeypatch.setattr(MemorySource, "fill", lambda *_: back.wait())
+    monkeypatch.setattr(MemorySource, "home", home)
+    monkeypatch.setattr("collective.mount.read.fetches.SLOW_SECONDS", 0.0)
+    inos = [names.make_file(b"%d" % seed, pattern_bytes(seed, MIB)) for seed in range(count)]
+    contents = [reader.open(names.content(names.get(ino))) for ino in inos]
+    for content in contents:
+        content.readahead.expect(0, MIB, asyncio.get_running_loop().time())
+    waiting = asyncio.gather(*(reader.read(content, 0, 256 * KIB) for content in contents))
+    await until(lambda: len(reader._fetches._deferred) > count // 2)
+    home.reset_mock()
+    reader._fetches._resume_read_ahead(contents[0], failed=True)
+    looks = home.call_count
+    back.set()
+    await waiting
+    assert looks < 3 * count

@@ -38,6 +38,8 @@ SLOW_SECONDS = 1.0  # after that, a fetch counts neither against the cache's siz
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
+_Slow = tuple[int, int, int]  # of slow fetches: how many are ahead and demanded, and their bytes
+
 
 @dataclass(eq=False, slots=True)
 class _Fetch:
@@ -77,24 +79,28 @@ class Fetches:
         if self.shut.is_set():
             raise Unreachable("the mount is being unmounted")
 
-    def fetch_ahead(self, content: Content) -> None:
-        """Begin the fetches that the content's read-ahead asks for, as far as their number and the cache allow."""
+    def fetch_ahead(self, content: Content, counted: dict[str | None, _Slow] | None = None) -> None:
+        """Begin the fetches that the content's read-ahead asks for, as far as their number and the cache allow.
+        Calls in a row share `counted`, the slow fetches elsewhere by home."""
         if (source := content.source) is None or not content.readahead.wants_more or self.shut.is_set():
             self._deferred.pop(content, None)
             return
+        counted = {} if counted is None else counted
+        if (home := source.home) not in counted:
+            counted[home] = self._slow_at_other_homes(home)
         kinds = {stream.is_copy for stream in content.readahead.streams}
-        begun = [self._begin_ahead(content, source, is_copy=is_copy) for is_copy in sorted(kinds)]
+        begun = [self._begin_ahead(content, source, counted[home], is_copy=is_copy) for is_copy in sorted(kinds)]
         if all(begun):
             self._deferred.pop(content, None)
         else:
             self._deferred[content] = None
 
-    def _begin_ahead(self, content: Content, source: Source, *, is_copy: bool) -> bool:
+    def _begin_ahead(self, content: Content, source: Source, slow: _Slow, *, is_copy: bool) -> bool:
         """The same for its copies, or for its other readers. Whether all that they want was begun."""
         now = self._now()
         step = step_of(source)
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
-        slow_ahead, slow_demanded, slow_bytes = self._slow_at_other_homes(source, now)
+        slow_ahead, slow_demanded, slow_bytes = slow
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
         is_waited_for = len(self._running) - slow_demanded > self._ahead_count and step == RUN_BYTES
         # copies leave one fetch to a film, which then gets each that ends until it has enough
@@ -117,13 +123,13 @@ class Fetches:
             self.launch(content, source, slot, span, ahead=True)
         return False
 
-    def _slow_at_other_homes(self, source: Source, now: float) -> tuple[int, int, int]:
-        """Of the slow fetches from homes other than the source's: how many are ahead and demanded, and their bytes."""
+    def _slow_at_other_homes(self, home: str | None) -> _Slow:
+        now = self._now()
         ahead = demanded = size_bytes = 0
         for fetch, (began, _) in self._running.items():  # oldest first
             if now - began < SLOW_SECONDS:
                 break
-            if fetch.source is not source and fetch.source.home != source.home:
+            if fetch.source.home != home:
                 ahead += fetch.ahead
                 demanded += not fetch.ahead
                 size_bytes += fetch.mask.bit_count() * SEGMENT_BYTES
@@ -260,11 +266,12 @@ class Fetches:
         """A place became free: the others first, so that one reader does not take all of them."""
         if failed:
             self._deferred.pop(just_fetched, None)  # until its reader asks again
+        counted: dict[str | None, _Slow] = {}  # to count for each of 400 waiting readers would take half a minute
         for content in list(self._deferred):
             if content is not just_fetched:
-                self.fetch_ahead(content)
+                self.fetch_ahead(content, counted)
         if just_fetched in self._deferred:
-            self.fetch_ahead(just_fetched)
+            self.fetch_ahead(just_fetched, counted)
 
 
 def step_of(source: Source) -> int:
