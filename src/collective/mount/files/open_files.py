@@ -23,11 +23,12 @@ import os
 import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import CollectiveError, NotFound
+from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.tasks import Tasks
 from collective.mount.files.file_contents import FileContents
 from collective.mount.files.growth import Growth
@@ -42,7 +43,7 @@ from collective.mount.files.handles import (
 from collective.mount.files.kernel_cache import Invalidation
 from collective.mount.files.prefetch import Prefetcher
 from collective.mount.library_interface import Names, Preparation
-from collective.mount.read.contents import content_key
+from collective.mount.read.contents import Content, content_key
 from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.dirty_files import DirtyFile
 from collective.mount.writeback.extents import BASE, Piece
@@ -386,28 +387,54 @@ class OpenFiles:
         if not (direct := bool(handle.flags & os.O_DIRECT)):
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
-        dirty = self._dirty(opened.ino)
-        if dirty is not None:
+        pieces = self._plan(opened, offset, length)
+        end = pieces[-1].end if pieces else offset + length
+        content = opened.content
+        is_needed = partial(self._needs, opened, content, offset, length)
+        try:
+            if pieces is not None and (len(pieces) != 1 or pieces[0].seq != BASE):
+                return await self._read_pieces(opened, pieces, offset, is_needed, direct=direct)
+            if content is None:
+                return opened.inline[offset:end]
+            if offset >= content.last_quarter and self.reader.is_nearly_played(content):
+                self.prefetcher.nearly_played(opened.ino)
+            content.thread = handle.thread
+            end = min(end, content.size_bytes)
+            return await self.reader.read(content, offset, end - offset, is_needed, direct=direct)
+        except Unreachable:
+            if is_needed() or not _reads_base(pieces):  # the latter: the journal has failed
+                raise
+            found = await self.read(number, offset, length)
+            # The kernel pads a short answer with zeros, and keeps its old size if that was invalidated during the read.
+            # It repeats read-ahead that failed. Source: fuse_read_update_size in the kernel's fs/fuse/file.c.
+            if offset + len(found) < end and not direct:
+                raise
+            return found
+
+    def _plan(self, opened: OpenInode, offset: int, length: int) -> list[Piece] | None:
+        """Change to the file's present content. The pieces of this range, if the file is dirty."""
+        if (dirty := self._dirty(opened.ino)) is not None:
             self._use_base(opened, dirty)
-            pieces = dirty.plan(offset, length)
-            if len(pieces) != 1 or pieces[0].seq != BASE:
-                return await self._read_pieces(opened, pieces, offset, direct=direct)
-            length = pieces[0].end - offset
-        elif opened.seen != (counter := self._view.change_counter()):
+            return dirty.plan(offset, length)
+        if opened.seen != (counter := self._view.change_counter()):
             try:
                 self._look(opened, self._view.get(opened.ino), counter)
             except NotFound:  # removed: its content is the one it had
                 if opened.sent is not None:
                     self._use_base(opened, opened.sent)
-        if opened.content is None:
-            return opened.inline[offset : offset + length]
-        if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
-            self.prefetcher.nearly_played(opened.ino)
-        opened.content.thread = handle.thread
-        return await self.reader.read(opened.content, offset, length, direct=direct)
+        return None
+
+    def _needs(self, opened: OpenInode, content: Content | None, offset: int, length: int) -> bool:
+        """Whether this range still has bytes of that content. Once a file is overwritten, the kernel makes opens, stats
+        and listings wait for the reads under way, so those must not wait for the old content's home."""
+        try:
+            pieces = self._plan(opened, offset, length)
+        except CollectiveError:  # a database that fails for a moment does not end the wait
+            return True
+        return opened.content is content and _reads_base(pieces)
 
     async def _read_pieces(
-        self, opened: OpenInode, pieces: list[Piece], offset: int, *, direct: bool
+        self, opened: OpenInode, pieces: list[Piece], offset: int, is_needed: Callable[[], bool], *, direct: bool
     ) -> bytes | memoryview:
         assert self._written is not None
         if not pieces:
@@ -426,7 +453,7 @@ class OpenFiles:
             if content is None:
                 data: bytes | memoryview = inline[piece.start : piece.end]
             else:
-                data = await self.reader.read(content, piece.start, piece.end - piece.start, direct=direct)
+                data = await self.reader.read(content, piece.start, piece.end - piece.start, is_needed, direct=direct)
             whole[piece.start - offset : piece.end - offset] = data
         return memoryview(whole)
 
@@ -543,6 +570,10 @@ class OpenFiles:
         """What was changed so far survives power loss. Raises: CollectiveError."""
         if self._written is not None:
             await self._written.write_back.journal.sync()
+
+
+def _reads_base(pieces: list[Piece] | None) -> bool:
+    return pieces is None or any(piece.seq == BASE for piece in pieces)
 
 
 def _may_be_mapped(opened: OpenInode, offset: int) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable
 
-REQUESTS = 128
+REQUESTS = 512  # a read of a silent home keeps its request for up to 30 s, even if it is not retried
 DEFAULT_REQUESTS = 12
 MAX_BACKGROUND, CONGESTION_THRESHOLD = 7, 8  # indexes in `fuse_conn_info`
 

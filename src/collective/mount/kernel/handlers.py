@@ -348,7 +348,7 @@ class Operations(pyfuse3.Operations):
 
     @_in_time
     async def read(self, fh: int, off: int, size: int) -> bytes:
-        read = self._interrupts.watch(fh, self._files.read(fh, off, size))
+        read = self._interrupts.watch(fh, size, self._files.read(fh, off, size))
         return await read  # type: ignore[return-value]  # any buffer will do
 
     @_in_time

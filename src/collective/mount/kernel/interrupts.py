@@ -4,6 +4,9 @@ The kernel waits uninterruptibly for O_DIRECT reads, and for a page that it read
 has failed, or in a file that is mapped for random access. pyfuse3 passes on no FUSE_INTERRUPT and does not say who
 reads, so the pending signals of the process that opened the file are polled in /proc.
 
+The kernel's read-ahead outlives its program, and keeps a background request and the mount busy. So it fails when the
+opener exits during the wait. If another program needs those pages, the kernel asks again for one at a time.
+
 Source: fuse_direct_IO and fuse_read_folio in the kernel's fs/fuse/file.c.
 """
 
@@ -11,9 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import cached_property
+from mmap import PAGESIZE
 from pathlib import Path
 from signal import SIGINT, SIGKILL, SIGTERM
 from typing import TypeVar
@@ -32,19 +37,20 @@ class Interrupts:
 
     def __init__(self) -> None:
         self.openers: dict[int, Opener] = {}  # by handle
-        self._reads: dict[Worker, tuple[Opener, asyncio.TimerHandle]] = {}  # with the timer at its start
+        self._reads: dict[Worker, tuple[Opener, int, asyncio.TimerHandle]] = {}  # its size, the timer at its start
+        self._alive: set[int] = set()  # openers with read-ahead that the last poll found in /proc
         self._timer: asyncio.TimerHandle | None = None
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()  # to find it is a system call in Python 3.11
 
-    async def watch(self, handle: int, read: Awaitable[T]) -> T:
+    async def watch(self, handle: int, size_bytes: int, read: Awaitable[T]) -> T:
         """What `read` returns. Raises: OSError (EINTR)."""
         worker = asyncio.current_task(self._loop)
         assert worker is not None
         self._timer = self._timer or self._loop.call_later(POLL_SECONDS, self._poll)
-        self._reads[worker] = self.openers[handle], self._timer
+        self._reads[worker] = self.openers[handle], size_bytes, self._timer
         try:
             return await read
         except asyncio.CancelledError:
@@ -56,11 +62,18 @@ class Interrupts:
                 worker.uncancel()
 
     def _poll(self) -> None:
-        slow = {worker: opener for worker, (opener, timer) in self._reads.items() if timer is not self._timer}
+        slow = {worker: opener for worker, (opener, _, timer) in self._reads.items() if timer is not self._timer}
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll) if self._reads else None
         ending = set(filter(_is_ending, set(slow.values())))
+        ahead = {
+            worker: thread
+            for worker, ((thread, is_direct), size_bytes, _) in self._reads.items()
+            if size_bytes > PAGESIZE and not is_direct
+        }
+        alive = {thread for thread in set(ahead.values()) if os.path.exists(f"/proc/{thread}")}
+        exited, self._alive = self._alive - alive, alive
         for worker, opener in slow.items():
-            if opener in ending:
+            if opener in ending or ahead.get(worker) in exited:
                 del self._reads[worker]
                 worker.cancel()
 

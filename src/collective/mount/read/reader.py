@@ -25,7 +25,7 @@ from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
-from collective.mount.read.retry import Retries
+from collective.mount.read.retry import MOST_RETRIED, Retries
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
 from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReadCache
 from collective.mount.settings import MountSettings
@@ -72,9 +72,9 @@ class ContentReader:
         return self._now() - self._played_at < ACTIVE_SECONDS
 
     def allow_waiting(self, requests: int) -> None:
-        """The kernel has up to so many requests of its read-ahead under way in the mount: two thirds of them may wait
+        """The kernel has up to so many requests of its read-ahead under way in the mount: up to two thirds may wait
         for homes that are away, and the others are left for files that can be read."""
-        self._retries.most_waiting = requests * 2 // 3
+        self._retries.most_waiting = min(requests * 2 // 3, MOST_RETRIED)
 
     async def shut(self) -> None:
         """Break off all fetches (their readers get EIO). May be repeated."""
@@ -203,8 +203,17 @@ class ContentReader:
                     if (slot := self._cache.peek((content.key, index))) is not None:
                         slot.unread_since = None
 
-    async def read(self, content: Content, offset: int, length: int, *, direct: bool = False) -> bytes | memoryview:
-        """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT.
+    async def read(
+        self,
+        content: Content,
+        offset: int,
+        length: int,
+        is_needed: Callable[[], bool] = lambda: True,
+        *,
+        direct: bool = False,
+    ) -> bytes | memoryview:
+        """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT. Homes
+        that are away are waited for while `is_needed`.
 
         The view is good until the caller's next `await`. Raises: CollectiveError.
         """
@@ -231,12 +240,12 @@ class ContentReader:
             return found
         self.statistics.waited += 1
         if (source := content.source) is None:
-            source = await self._retries.read(content, stream, partial(self._source, content), direct=direct)
+            source = await self._retries.read(content, stream, partial(self._source, content), is_needed, direct=direct)
             found = self._short.find(content, offset, end)  # it may have come with the ticket
         if not stream.window and (found := found or await self._short.read(content, source, offset, end)):
             return found
         assemble = partial(self._assemble, content, source, stream, offset, end)
-        return await self._retries.read(content, stream, assemble, direct=direct)
+        return await self._retries.read(content, stream, assemble, is_needed, direct=direct)
 
     # ------------------------------------------------------------------ a read
 

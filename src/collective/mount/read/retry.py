@@ -25,6 +25,7 @@ T = TypeVar("T")
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 1.0
 MOST_WAITING = 8  # of the twelve requests of read-ahead that the kernel has under way by default
+MOST_RETRIED = 85  # however many the kernel allows: each is repeated up to once a second
 MOST_WAITING_FOR_ONE = 2  # what a program reads, and what the kernel reads ahead of it
 
 
@@ -39,9 +40,17 @@ class Retries:
         self._waiting = 0
         self._shut = shut
 
-    async def read(self, content: Content, stream: Stream, attempt: Callable[[], Awaitable[T]], *, direct: bool) -> T:
+    async def read(
+        self,
+        content: Content,
+        stream: Stream,
+        attempt: Callable[[], Awaitable[T]],
+        is_needed: Callable[[], bool],
+        *,
+        direct: bool,
+    ) -> T:
         """What `attempt` returns. `direct`: a read past the page cache, which is never read-ahead. Raises: Unreachable
-        when the time is over, and what else `attempt` raises."""
+        when the time is over or `is_needed` turns false, and what else `attempt` raises."""
         began = self._now()
         try:
             result = await attempt()
@@ -53,7 +62,7 @@ class Retries:
             self._waiting += 1
             stream.waiting += 1
             try:
-                result = await self._again(content, attempt, until, error)
+                result = await self._again(content, attempt, is_needed, until, error)
             finally:
                 self._waiting -= 1
                 stream.waiting -= 1
@@ -61,10 +70,17 @@ class Retries:
         return result
 
     async def _again(
-        self, content: Content, attempt: Callable[[], Awaitable[T]], until: float, error: Unreachable
+        self,
+        content: Content,
+        attempt: Callable[[], Awaitable[T]],
+        is_needed: Callable[[], bool],
+        until: float,
+        error: Unreachable,
     ) -> T:
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while (left := until - self._now()) > 0 and not self._shut.is_set():
+            if not is_needed():
+                raise error
             await is_set_within(self._shut, min(pause.next(), left))
             try:
                 return await attempt()
