@@ -11,7 +11,7 @@ operations of a command by path.
 
 from collective.catalog.catalog import Catalog, Write
 from collective.catalog.commit.batch import ChooseMembers
-from collective.catalog.database.connection import is_upgraded, upgrade_database
+from collective.catalog.database.connection import is_upgraded, set_temporary_folder, upgrade_database
 from collective.catalog.entries.chain_rules import Gap, position_in
 from collective.catalog.entries.entry import member_feed_id
 from collective.catalog.entries.head_files import FolderHeadKeeper
@@ -52,6 +52,7 @@ __all__ = [
     "member_feed_id",
     "position_in",
     "public_snapshot_key",
+    "set_temporary_folder",
     "signing_public_key",
     "upgrade_database",
 ]

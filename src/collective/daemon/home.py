@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 
-from collective.catalog import Catalog, FolderHeadKeeper, Reader, upgrade_database
+from collective.catalog import Catalog, FolderHeadKeeper, Reader, set_temporary_folder, upgrade_database
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
@@ -204,6 +204,7 @@ class Home(HomeFolder):
             return choose_hosts(store_id, replicas, [one for one in others if not trusted or one in trusted])
 
         def open_catalog(home_keys: HomeKeys, root: x509.Certificate) -> Catalog:
+            set_temporary_folder(self.path)
             upgrade_database(self.database, observer)
             return Catalog(
                 self.database,

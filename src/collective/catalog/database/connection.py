@@ -348,6 +348,16 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
     return connection
 
 
+def set_temporary_folder(folder: Path) -> None:
+    """Where SQLite keeps statement journals and large sorts, for the whole process; call it before any query runs.
+
+    In /var/tmp, which stays in use if SQLite refuses the folder, a full system disk would fail every large commit.
+    """
+    quoted = str(folder.absolute()).replace("'", "''")
+    with contextlib.suppress(sqlite3.Error, UnicodeError), contextlib.closing(sqlite3.connect(":memory:")) as database:
+        database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
+
+
 def upgrade_database(path: Path, observer: Observer) -> None:
     """Convert a file that an older program left, and tell `observer` what was done. Raises as `open_for_writing`."""
     if path.exists():
