@@ -385,3 +385,17 @@ def test_the_owners_rename_waits_for_a_friends_reservations_and_not_for_her_uplo
             await asyncio.wait_for(hers.files.rename(draft, (top(hers), b"text"), 0), RESERVED_SECONDS)
 
     play(tmp_path, story)
+
+
+@pytest.mark.long
+def test_a_rename_without_a_lease_does_not_wait_for_the_upload_of_another_file(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        homes.lag_seconds["upload"] = 1e6
+        async with homes.alice.mounted(tmp_path / "hers") as hers:
+            await append(hers, (top(hers), b"film"), b"x" * 5000)
+            await hers.files.make(top(hers), b"old", folder())  # held behind the film
+            with patch("collective.mount.changes.leases.Leases._valid", return_value=False):
+                renaming = hers.files.rename((top(hers), b"old"), (top(hers), b"new"), 0)
+                await asyncio.wait_for(renaming, send_queue.HOLD_SECONDS * 2 / 3)
+
+    play(tmp_path, story)

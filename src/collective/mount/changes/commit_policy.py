@@ -80,7 +80,7 @@ class Commits:
             if planned is None:
                 return None
             if not is_leased:
-                if self._write_back.depends_on_queued(store.feed_id, planned[0], of_directory=planned[1]):
+                if self._write_back.hurry_earlier(store.feed_id, planned[0], of_directory=planned[1]):
                     continue  # an upload may take minutes, and the lease comes sooner
                 return await self._leases.past_outage(partial(self._compare_and_set, store, planned[0]))
             if unanswered is not None:

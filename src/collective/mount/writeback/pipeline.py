@@ -504,10 +504,12 @@ class WriteBack:
             while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
                 await self._finished_unless_stalled(queue, removals, is_patient=False)
 
-    def depends_on_queued(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
-        """Whether `before` has something to wait for."""
+    def hurry_earlier(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
+        """Let what `before` would wait for pass the uploads that hold it; whether there is any."""
         queue, keys = self._queue(store_id), keys_of(operation, of_directory=of_directory)
-        return bool(queue.schedule.concerning(keys) or queue.removals_of(operation.link.inode))
+        if earlier := [*queue.schedule.concerning(keys), *queue.removals_of(operation.link.inode)]:
+            queue.pass_contents(0.0, max(earlier))
+        return bool(earlier)
 
     def is_settled(self, store_id: bytes, inode: int) -> bool:
         """Whether `settle` has nothing to wait for."""
