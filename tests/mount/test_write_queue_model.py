@@ -394,7 +394,7 @@ def test_a_rename_without_a_lease_does_not_wait_for_the_upload_of_another_file(t
         async with homes.alice.mounted(tmp_path / "hers") as hers:
             await append(hers, (top(hers), b"film"), b"x" * 5000)
             await hers.files.make(top(hers), b"old", folder())  # held behind the film
-            with patch("collective.mount.changes.leases.Leases._valid", return_value=False):
+            with patch("collective.mount.changes.leases.Leases._valid", return_value=None):
                 renaming = hers.files.rename((top(hers), b"old"), (top(hers), b"new"), 0)
                 await asyncio.wait_for(renaming, send_queue.HOLD_SECONDS * 2 / 3)
 
