@@ -96,7 +96,7 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
             yield Finding(
                 "note",
                 f"the DataStores of {old} are yours when that member is removed",
-                f"ask {signer or 'whoever admits members'} for it: collective federation remove {one.asked}",
+                f"ask {signer or 'the admitting home'} for it: collective federation remove {one.asked}",
                 "stolen",
                 one.asked,
             )

@@ -80,7 +80,7 @@ class Commits:
             if planned is None:
                 return None
             if not is_leased:
-                if self._write_back.hurry_earlier(store.feed_id, planned[0], of_directory=planned[1]):
+                if self._write_back.expedite_dependencies(store.feed_id, planned[0], of_directory=planned[1]):
                     continue  # an upload may take minutes, and the lease comes sooner
                 return await self._leases.past_outage(partial(self._compare_and_set, store, planned[0]))
             if unanswered is not None:
@@ -151,7 +151,7 @@ class Commits:
                 await self._leases.acquire((directory,))
 
     async def _compare_and_set(self, store: DataStore, operation: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
-        """Have the coordinator commit it now, past the queue. Raises: OSError when it no longer fits; Unreachable."""
+        """Have the coordinator commit it now, past the queue. Raises: OSError if it is refused; Unreachable."""
         change = submit_pb2.StagedOperation(operation=operation)
         (outcome,) = await self._committer.submit(store.feed_id, [change], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):

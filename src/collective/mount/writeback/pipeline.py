@@ -504,8 +504,8 @@ class WriteBack:
             while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
                 await self._finished_unless_stalled(queue, removals, is_patient=False)
 
-    def hurry_earlier(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
-        """Let what `before` would wait for pass the uploads that hold it; whether there is any."""
+    def expedite_dependencies(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
+        """Let the queued changes that `operation` depends on pass earlier uploads; whether there are any."""
         queue, keys = self._queue(store_id), keys_of(operation, of_directory=of_directory)
         if earlier := [*queue.schedule.concerning(keys), *queue.removals_of(operation.link.inode)]:
             queue.pass_contents(0.0, max(earlier))
