@@ -189,3 +189,22 @@ def test_who_opens_a_database_has_its_log_written_into_it(tmp_path: Path) -> Non
     opened = open_for_writing(path)
     assert not log.stat().st_size
     opened.close()
+
+
+@pytest.mark.long
+def test_a_large_sort_works_on_a_full_disk(small_disk: Path) -> None:
+    """As that of `status`, which groups all files. In another process: the temporary folder is the whole process's."""
+    script = """if True:
+        import pathlib, sys
+        from collective.catalog.database.connection import Database, set_temporary_folder
+        set_temporary_folder(pathlib.Path(sys.argv[1]))
+        database = Database(pathlib.Path(sys.argv[1]).parent / "catalog.db", writable=True)
+        numbers = "WITH RECURSIVE r(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM r WHERE n < 6000)"
+        query = f"{numbers} SELECT count(*) FROM r, (SELECT count(*) FROM meta) GROUP BY printf('%1000d', n % 2)"
+        print(database.column(query), database.value("PRAGMA temp_store"))
+        with database.read_transaction():
+            print(database.column(query))
+    """
+    done = subprocess.run([sys.executable, "-c", script, small_disk], capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines() == ["[3000, 3000] 0"], done.stderr
+    assert "the disk is full" in done.stderr  # SQLite has ended the transaction: a retry would read outside it

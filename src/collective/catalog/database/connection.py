@@ -40,6 +40,7 @@ IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 ROWS_PER_STATEMENT = (128, 16, 1)  # few forms of a statement: SQLite keeps them
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
+NO_TEMPORARY_FILE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN)  # blocks, quota, inodes
 _ONE_ROW = re.compile(r"([^?]*VALUES )(\((?:\?, )*\?\))([^?]*)")  # all parameters stand in one row of VALUES
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 
@@ -123,7 +124,13 @@ class Database:
         connection, lock = self._connection()
         try:
             with lock:
-                return connection.execute(query, values).fetchall()
+                in_transaction = connection.in_transaction  # a failure may end it, and a retry see a later state
+                try:
+                    return connection.execute(query, values).fetchall()
+                except sqlite3.OperationalError as error:
+                    if in_transaction or _code(error) not in NO_TEMPORARY_FILE:
+                        raise
+                    return _rows_in_memory(connection, query, values)
         except sqlite3.Error as error:
             raise self._error(error) from error
 
@@ -282,6 +289,15 @@ class Database:
         for name, function in functions.items():
             self._writing.create_function(name, -1, function)
         self._writing.executescript(script)
+
+
+def _rows_in_memory(connection: sqlite3.Connection, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
+    """The rows of a query whose sort found no room on the disk."""
+    connection.execute("PRAGMA temp_store = MEMORY")
+    try:
+        return connection.execute(query, values).fetchall()
+    finally:
+        connection.execute("PRAGMA temp_store = DEFAULT")
 
 
 def _batches(items: Iterator[Any]) -> Iterator[list[Any]]:
