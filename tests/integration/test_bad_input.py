@@ -298,6 +298,30 @@ def test_the_library_is_mounted_read_only_on_a_full_disk(small_disk: Path, tmp_p
             alice.ok("umount", library)
 
 
+@pytest.mark.long
+def test_a_home_restarts_and_serves_on_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
+    """Twice, although what the first start freed is taken. With room the ballast comes back."""
+    (tmp_path / "film").write_bytes(content := os.urandom(100_000))
+    with closing(Federation(small_disk)) as federation:
+        alice = federation.found()
+        alice.ok("datastore", "create", "/media")
+        alice.start()
+        alice.ok("put", tmp_path / "film", "/media/film")
+        ballast = set((alice.path / "ballast").iterdir())
+        for name in ("first", "second"):
+            alice.stop()
+            with pytest.raises(OSError, match="No space"):
+                (small_disk / name).write_bytes(bytes(64 << 20))
+            alice.start()
+            alice.ok("get", "/media/film", tmp_path / name)
+            assert (tmp_path / name).read_bytes() == content
+            assert "changes need room" in alice.ok("status").out
+        (small_disk / "first").unlink()
+        alice.stop()
+        alice.start()
+        assert set((alice.path / "ballast").iterdir()) == ballast
+
+
 def test_a_home_works_at_a_path_that_is_no_socket_address(tmp_path: Path) -> None:
     """Too long for one, and with the special characters of a URI."""
     folder = tmp_path / ("dev-disk-by-uuid-" + "0" * 100) / "disk #2? 100%25 Müll"

@@ -17,6 +17,7 @@ from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
 from collective.daemon.child_processes import NodeChild, keep_recovering_journals
 from collective.daemon.coordinator.background import at_changes, guarded, periodically
+from collective.daemon.coordinator.ballast import adjust_ballast
 from collective.daemon.coordinator.config_changes import start_warnings
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext, open_context
 from collective.daemon.coordinator.health_watch import HealthWatch
@@ -52,6 +53,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
     with until_stopped() as stop, home.locked():
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", "to come back: collective coordinator --come-back")
+        adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
         context = open_context(home, clock, observer, settings)
