@@ -84,9 +84,11 @@ async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: P
 
     side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
     control, removal = CoordinatorCalls(answer, Mock()), SourceRemoval(result.left_out)
-    moving = put._Put(control, side, Mock(readable=False), "", result, Progress(0, Mock()), removal, 0)
+    moving = put._Put(
+        control, side, Mock(readable=False), "", put.PutOptions(move=True), result, Progress(0, Mock()), removal, 0
+    )
     try:
-        await moving.run(list(read_tree(source, b"/media/poster", result.left_out, result.failures)), None)
+        await moving.run(list(read_tree(source, b"/media/poster", result.left_out, result.failures)))
     finally:
         await nodes[0].stop()
     assert (removal.kept, source.exists()) == (1, True)
@@ -134,7 +136,8 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
     control, advance = CoordinatorCalls(answer, Mock()), Mock()
     files = list(read_tree(source, b"/media/in", result.left_out, result.failures))
     try:
-        await put._Put(control, side, Mock(readable=False), "", result, Progress(0, advance), None, 0).run(files, None)
+        store, progress = Mock(readable=False), Progress(0, advance)
+        await put._Put(control, side, store, "", put.PutOptions(), result, progress, None, 0).run(files)
     finally:
         await node.stop()
     assert (result.failures.errors, result.files) == ([], 3)

@@ -21,7 +21,7 @@ from collective.core.printable import printable
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance, Failures
-from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
+from collective.daemon.commands.put import ABOUT_ONE_FILE, PutOptions, PutResult, put_path
 from collective.daemon.commands.warm import WarmResult, warm_path
 from collective.daemon.runtime import SystemClock, run
 
@@ -68,6 +68,11 @@ def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
     is_flag=True,
     help="Delete each source file as soon as it is stored, so that importing a library needs no space for it twice.",
 )
+@click.option(
+    "--skip-unchanged",
+    is_flag=True,
+    help="Do not read a file whose size and modification time match the stored one. Without it contents are compared.",
+)
 @quiet_option
 @json_option
 def put(
@@ -76,6 +81,7 @@ def put(
     level: str | None,
     timeout: float,
     move: bool,
+    skip_unchanged: bool,
     quiet: bool,
 ) -> None:
     """Store the file or folder SOURCE at ADDRESS, for example /media/movies/film.mkv. Several are stored in the folder
@@ -87,9 +93,12 @@ def put(
     home = current_home()
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
+    if move and skip_unchanged:
+        raise click.UsageError("--move removes only files whose contents it has compared: leave out --skip-unchanged")
     _check_names(sources)
     timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
+    options = PutOptions(level, timeout, move, skip_unchanged)
     folder, owner = path_and_owner(address, home.known_domains())
     flush = partial(flush_before_put, home, owner)
     results: list[PutResult] = []
@@ -102,9 +111,7 @@ def put(
         result = None
         try:
             with _progress_bar(source.name, quiet) as advance:
-                result = run(
-                    put_path(home, source, path, owner, level, timeout, advance, SystemClock(), flush, move=move)
-                )
+                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush))
             results.append(result)
             if not wants_json():
                 _print_put(result)
@@ -191,6 +198,7 @@ def _put_document(results: Sequence[PutResult]) -> dict[str, object]:
         **fields_of(result, "files", "bytes", "sent_bytes", "level", "links", "removed", "kept", "staged", "holders"),
         **_speed(result),
         "level_seconds": round(result.level_seconds, 3),
+        "unread_files": result.unread_files,
         "skipped": result.left_out.count,
         **_omissions(result, *result.notes),
     }
@@ -208,6 +216,8 @@ def _print_put(result: PutResult) -> None:
         say(f"  removed here: {result.removed} file{'s and links' if result.removed > 1 else ''}")
     if result.sent_bytes < result.bytes:
         say(f"  {format_size(result.bytes - result.sent_bytes)} were there already and not sent again")
+    if result.unread_files:
+        say(f"  {format_count(result.unread_files, 'file')} not read: size and modification time are unchanged")
     note(*dict.fromkeys(result.notes))
     _print_omissions(result)
     if result.staged:

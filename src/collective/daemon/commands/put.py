@@ -11,11 +11,11 @@ import asyncio
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from collective.catalog import DataStore
+from collective.catalog import DataStore, Node
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -40,6 +40,14 @@ ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused)
 """Errors that do not keep the next file from being stored."""
 
 
+@dataclass(frozen=True)
+class PutOptions:
+    level: str | None = None  # None: the DataStore's own
+    level_timeout_seconds: float = 0.0
+    move: bool = False  # remove each source once it is stored
+    skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
+
+
 @dataclass
 class PutResult:
     """What a put did; `seconds` until acknowledged locally, `level_seconds` until the level asked for.
@@ -54,6 +62,7 @@ class PutResult:
     links: int = 0
     bytes: int = 0
     sent_bytes: int = 0
+    unread_files: int = 0  # of `files`, by `skip_unchanged`
     seconds: float = 0.0
     level_seconds: float = 0.0
     asked: str = "local"
@@ -75,6 +84,7 @@ class PutResult:
             setattr(self, name, getattr(self, name) + getattr(other, name))
         if self.level != "local":
             self.asked, self.level, self.holders, self.reason = other.asked, other.level, other.holders, other.reason
+        self.unread_files += other.unread_files
         self.notes += other.notes
         self.left_out.add_all(other.left_out)
         self.failures.errors += other.failures.errors
@@ -87,6 +97,7 @@ class _UploadedFile:
     file: LocalFile
     put: control_pb2.PutFile
     sent_bytes: int
+    is_unread: bool = False
 
 
 _Outcomes = dict[bytes, _UploadedFile | CollectiveError]  # by path in the library
@@ -105,23 +116,21 @@ async def put_path(
     source: Path,
     path: bytes,
     owner: str,
-    level: str | None,
-    level_timeout_seconds: float,
+    options: PutOptions,
     advance: Advance,
     clock: Clock,
     flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
-    *,
-    move: bool = False,
 ) -> PutResult:
-    """Store a file, or a folder with everything below; `move` removes each from here once it is stored.
+    """Store a file, or a folder with everything below.
     `flush_mounts` waits for what mounts have not sent at the paths that will be written.
 
     A file that cannot be stored does not keep the others of its folder from it. Raises: NotFound, Refused, Conflict,
     Full, Unreachable.
     """
     result = PutResult()
+    level_timeout_seconds = options.level_timeout_seconds
     removal = None
-    if move:
+    if options.move:
         check_may_move(source, home.path)
         removal = SourceRemoval(result.left_out)
     judge = judge_own_folders(home, source)
@@ -137,8 +146,8 @@ async def put_path(
         stored: list[_CommittedBatch] = []
         parts, standing = _by_datastore(side, files, owner)
         for store, part in parts:
-            put = _Put(control, side, store, owner, result, progress, removal, level_timeout_seconds)
-            stored += await put.run(part, level)
+            put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
+            stored += await put.run(part)
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, standing)
             result.removed, result.kept = removal.removed, removal.kept
@@ -147,7 +156,7 @@ async def put_path(
         if not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
         result.seconds = clock.monotonic() - began
-        if result.refused_by_members or (result.staged and level is None):
+        if result.refused_by_members or (result.staged and options.level is None):
             level_timeout_seconds = 0.0  # no second home can take it now
         if result.kept:
             level_timeout_seconds = min(level_timeout_seconds, LATER_PATIENCE_SECONDS)  # it was waited for
@@ -205,6 +214,7 @@ class _Put:
     side: ReadSide
     store: DataStore
     owner: str
+    options: PutOptions
     result: PutResult
     progress: Progress
     removal: SourceRemoval | None
@@ -215,15 +225,15 @@ class _Put:
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
 
-    async def run(self, files: Sequence[LocalFile], level: str | None) -> list[_CommittedBatch]:
+    async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
         self._linked = {file.same_file for file in files}
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
         usual = await self.control.call(first, control_pb2.BeginUploadReply)
-        if (level or usual.default_level) == "two":
-            self.result.asked, self.result.insists = "two", level is not None
+        if (self.options.level or usual.default_level) == "two":
+            self.result.asked, self.result.insists = "two", self.options.level is not None
         async with asyncio.TaskGroup() as group:
             committing: asyncio.Task[None] | None = None
             ordered = files if self.removal is None else self.removal.in_order(files)
@@ -247,8 +257,9 @@ class _Put:
 
     async def _encrypt(self, portion: list[LocalFile]) -> list[_UploadedFile]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
-        outcomes: _Outcomes = {}
-        left = portion
+        outcomes = await asyncio.to_thread(self._unchanged, portion) if self.options.skip_unchanged else {}
+        self.progress.of_file()(sum(file.size_bytes for file in portion if file.path in outcomes))
+        left = [file for file in portion if file.path not in outcomes]
         for _ in range(TICKETS_TRIED):
             outcomes |= await self._encrypt_with_one_ticket(left)
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
@@ -260,6 +271,19 @@ class _Put:
             if isinstance(error := outcomes[file.path], CollectiveError):
                 self._fail(file, error)
         return [one for file in portion if isinstance(one := outcomes[file.path], _UploadedFile)]
+
+    def _unchanged(self, portion: list[LocalFile]) -> _Outcomes:
+        """The files that have the size and mtime of a version that this home holds, each with that version."""
+        found: _Outcomes = {}
+        for file in portion:
+            if file.size_bytes > INLINE_LIMIT_BYTES:
+                with suppress(*ABOUT_ONE_FILE):  # reading the file reports it
+                    put = self._describe(file)
+                    node = self._held_file(put)
+                    stamp = file.size_bytes, put.mtime_nanoseconds
+                    if node and (node.size_bytes, node.mtime_ns) == stamp and self._reuse_content(put, node):
+                        found[file.path] = _UploadedFile(file, put, 0, is_unread=True)
+        return found
 
     async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
         """What became of each file. Refused: the node does not take the ticket any more."""
@@ -347,17 +371,26 @@ class _Put:
     def _keep_version(self, put: control_pb2.PutFile) -> None:
         """When the version that stands there has these very chunks, and this home holds it, it stays: another would be
         copied to every holder again."""
-        reader, store_id, standing = self.side.reader, self.store.feed_id, put.expected_version_id
-        if not standing or reader.own_domain not in reader.holders(store_id, standing):
-            return
-        layout = reader.layout(store_id, standing)
-        if (layout.size_bytes, layout.pages) != (put.layout.size_bytes, put.layout.pages):
-            return
-        content = reader.tree.content(reader.tree.resolve(put.path, self.owner or None)).to_content()
-        if content.version_id == standing:
-            put.content.CopyFrom(content)
-            for name in ("layout", "pages", "key_pages"):
-                put.ClearField(name)
+        if node := self._held_file(put):
+            layout = self.side.reader.layout(self.store.feed_id, put.expected_version_id)
+            if (layout.size_bytes, layout.pages) == (put.layout.size_bytes, put.layout.pages):
+                self._reuse_content(put, node)
+
+    def _held_file(self, put: control_pb2.PutFile) -> Node | None:
+        """The file at the path, if this home holds the version that `put` expects there."""
+        reader, expected = self.side.reader, put.expected_version_id
+        is_held = expected and reader.own_domain in reader.holders(self.store.feed_id, expected)
+        return reader.tree.find(put.path, self.owner or None) if is_held else None
+
+    def _reuse_content(self, put: control_pb2.PutFile, node: Node) -> bool:
+        """Give `put` the file's content; False if that has changed since `_describe`."""
+        content = self.side.reader.tree.content(node).to_content()
+        if content.version_id != put.expected_version_id:
+            return False
+        put.content.CopyFrom(content)
+        for name in ("layout", "pages", "key_pages"):
+            put.ClearField(name)
+        return True
 
     # ------------------------------------------------------------ commits
 
@@ -389,6 +422,7 @@ class _Put:
         self.result.links += sum(stat.S_ISLNK(one.put.mode) for one in ready)
         self.result.bytes += sum(one.put.content.size_bytes for one in files)
         self.result.sent_bytes += sum(one.sent_bytes for one in files)
+        self.result.unread_files += sum(one.is_unread for one in files)
         self.result.notes += reply.notes
         self.result.refused_by_members |= reply.refused_by_members
         if self.removal is not None:

@@ -1,0 +1,47 @@
+"""Real processes: `put --skip-unchanged`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from support.homes import Federation
+
+
+@pytest.mark.long
+def test_only_files_with_another_size_or_time_are_read(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    (source := tmp_path / "source").mkdir()
+
+    def write(name: str, size_bytes: int = 9000, mtime_ns: int = 10**18) -> None:
+        (source / name).write_bytes(os.urandom(size_bytes))
+        os.utime(source / name, ns=(mtime_ns, mtime_ns))
+
+    def different() -> set[str]:
+        alice.ok("get", "/media/all", copy := tmp_path / "copy")
+        return {file.name for file in source.iterdir() if file.read_bytes() != (copy / file.name).read_bytes()}
+
+    for name in ("linked", "private", "longer", "older", "disguised"):
+        write(name)
+    write("tiny", 100)
+    assert alice.ok("put", source, "/media/all", "--skip-unchanged", "--json").json["unread_files"] == 0
+    write("longer", 9001)
+    write("older", mtime_ns=10**18 - 1)
+    write("disguised")
+    write("tiny", 100)
+    write("new")
+    (source / "private").chmod(0o600)
+    (source / "second name").hardlink_to(source / "linked")
+
+    assert "3 files not read" in alice.ok("put", source, "/media/all", "--skip-unchanged").out
+    assert different() == {"disguised"}
+    assert (tmp_path / "copy/private").stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / "copy/second name").samefile(tmp_path / "copy/linked")
+    assert alice.run("put", source, "/media/all", "--skip-unchanged", "--move").code == 2
+    assert "level local" in alice.run("put", source, "/media/all", "--skip-unchanged", "--level=two", "--timeout=0").err
+
+    assert alice.ok("put", source, "/media/all", "--json").json["unread_files"] == 0
+    assert different() == set()
