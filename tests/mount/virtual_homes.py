@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -50,6 +50,16 @@ async def served(tasks: Tasks, work: Coroutine[Any, Any, Any], timeout_seconds: 
     return task.result()
 
 
+@contextmanager
+def member_of(tasks: set[asyncio.Task[Any]]) -> Iterator[None]:
+    """The current task is in the set meanwhile."""
+    tasks.add(task := asyncio.current_task())
+    try:
+        yield
+    finally:
+        tasks.remove(task)
+
+
 @dataclass
 class Connection:
     """One end of a mount's connection to its coordinator; `handlers` and `caller` are those of the other end."""
@@ -58,6 +68,7 @@ class Connection:
     handlers: Mapping[int, DataHandler]
     closed: asyncio.Event
     caller: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(state={}))
+    answering: set[asyncio.Task[Any]] = field(default_factory=set)
     was_closed_by_peer = True
 
     @property
@@ -66,10 +77,16 @@ class Connection:
 
     async def call(self, number: int, head: bytes, body: bytes, *, timeout_seconds: float, stays: bool) -> object:
         if not self.is_closed:
-            head, parts = await served(self.tasks, self.handlers[number](self.caller, head, body), timeout_seconds)
+            head, parts = await served(self.tasks, self.answer(number, head, body), timeout_seconds)
         if self.is_closed:
             raise Unreachable("the connection is closed")
         return SimpleNamespace(head=head, body=b"".join(parts))
+
+    async def answer(self, number: int, head: bytes, body: bytes) -> object:
+        if self.is_closed:
+            raise Unreachable("the connection is closed")
+        with member_of(self.answering):
+            return await self.handlers[number](self.caller, head, body)
 
     def refuse(self, error: Exception) -> None:
         self.closed.set()
@@ -89,6 +106,7 @@ class Home:
         self.node = Coordinator(catalog, homes.contents)
         self.writer_thread, self.tasks = asyncio.Lock(), Tasks()
         self.connections: list[Connection] = []
+        self.writing: set[asyncio.Task[Any]] = set()
         self.has_leased = False
         self.start()
 
@@ -116,8 +134,12 @@ class Home:
         self.is_running = True
 
     def disconnect(self) -> None:
+        """Handlers end with their connection (net/data/responses), but the writer thread cannot be interrupted."""
         while self.connections:
-            self.connections.pop().closed.set()
+            connection = self.connections.pop()
+            connection.closed.set()
+            for task in connection.answering - self.writing:
+                task.cancel()
 
     async def kill(self) -> None:
         """At any point, except between answering a `shown` change and noting it (docs/protocol/write-queue.md)."""
@@ -133,11 +155,12 @@ class Home:
         self.start()
 
     async def write(self, change: Callable[[], object]) -> object:
-        async with self.writer_thread:
-            await self.homes.lag("disk")
-            result = change()
-            await self.homes.lag("disk")
-            return result
+        with member_of(self.writing):
+            async with self.writer_thread:
+                await self.homes.lag("disk")
+                result = change()
+                await self.homes.lag("disk")
+                return result
 
     def reader(self) -> closing[Reader]:
         return closing(Reader.open(self.folder / "catalog.db", self.domain))
