@@ -12,7 +12,7 @@ from contextlib import closing
 from itertools import chain
 from pathlib import Path
 from random import Random
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from home_in_memory import ALICE, Mount, RealClock, make_home
@@ -116,7 +116,6 @@ def test_a_friends_mount_behaves_like_a_local_folder(
         kills, compare_rate = dice.choice([0, 0, 1, 3]), dice.choice([0.1, 1])
         for life in range(kills + 1):
             print("mount")
-            await asyncio.sleep(1)  # a process takes that long to start
             async with homes.bob.mounted(tmp_path / f"journals-{life}") as program.mount:
                 for _ in range(dice.randint(0, 40)):
                     async with asyncio.timeout(SETTLE_SECONDS):
@@ -299,6 +298,45 @@ def test_an_exclusive_create_whose_answer_is_lost_keeps_its_content(tmp_path: Pa
             await append(mount, (top(mount), b"note"), b"text", os.O_EXCL)
             await drained(homes, mount)
         assert await library(homes, homes.alice.catalog.reader) == {"note": (file().mode, 1, b"text")}
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_noted", [True, False])
+def test_the_next_mount_shows_a_compare_and_set_that_the_database_lacks(tmp_path: Path, is_noted: bool) -> None:
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = homes.away_until["feed"] = now() + 30
+        if not is_noted:
+            homes.bob.sender._note_done = AsyncMock()  # as when the coordinator dies after its answer
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            await append(mount, draft := (top(mount), b"draft"), b"text")
+            await mount.settled()
+            await homes.bob.writer_thread.acquire()
+            asyncio.get_running_loop().call_later(15, homes.bob.writer_thread.release)
+            made = await mount.files.make(top(mount), b"folder", folder())
+            await mount.files.rename(draft, (made.ino, b"text"), 0)
+            shutil.copytree(tmp_path / "journals", tmp_path / "killed")
+        expected = {"folder": (folder().mode, 0, b""), "folder/text": (file().mode, 1, b"text")}
+        async with homes.bob.mounted(tmp_path / "killed") as mount:
+            assert await tree_of(mount.writing.view, top(mount), lambda node: read_all(mount, node.ino)) == expected
+            await drained(homes, mount)
+        assert await library(homes, homes.alice.catalog.reader) == expected
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_an_unmount_leaves_no_compare_and_set_in_the_journal(tmp_path: Path, is_disk_full: bool) -> None:
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = homes.away_until["feed"] = math.inf
+        homes.bob.sender._note_done = AsyncMock()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full") if is_disk_full else os.pwritev):
+                made = await mount.files.make(top(mount), b"folder", folder())
+            assert mount.files.lookup(top(mount), b"folder").ino == made.ino
+        assert not has_unsent(mount)
 
     play(tmp_path, story)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -18,8 +20,12 @@ from collective.catalog.database.connection import database_error
 from collective.catalog.rights import revoke
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
+from collective.core.observe import SILENT
 from collective.health.pending_changes import ChangesReport
 from collective.mount.changes.committed_changes import CommittedChanges
+from collective.mount.journal.directory import JournalFolder
+from collective.mount.journal.journal import Journal
+from collective.mount.journal.space import JournalSettings
 from collective.transfer.writes import commit_service, outbox_sender
 from collective.transfer.writes.number_stock import NumberStock
 from collective.wire import feed_pb2, submit_pb2
@@ -249,15 +255,24 @@ async def test_an_exact_change_shows_here_before_its_entry_comes(
     assert bob.names(b"/media") == members.members["alice"].names(b"/media") == [b"film"]
 
 
+@pytest.fixture
+async def journal(tmp_path: Path) -> AsyncIterator[Journal]:
+    folder = JournalFolder(tmp_path / "mounts", JournalSettings(), b"boot", SILENT)
+    opened = await folder.open(Path("/mnt"))
+    yield opened
+    await opened.close()
+    folder.release()
+
+
 async def test_a_mount_shows_an_exact_change_before_the_database_does(
-    members: World, media: DataStore, bob: WritingMember
+    members: World, media: DataStore, bob: WritingMember, journal: Journal
 ) -> None:
     """Its programs wait for the owner alone. Everybody else at this home sees the change a moment later, and the mount
     leaves it to the database then."""
     members.flows = False
     reader, folder = bob.catalog.reader, await bob.make(media.feed_id, b"new", mode=FOLDER)
     overlay = Overlay(reader.tree)
-    committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
     assert words(await bob.submit.submit(media.feed_id, [folder], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert bob.names(b"/media") == []
     committed.show(reader.store(media.feed_id), folder.operation)
@@ -266,7 +281,7 @@ async def test_a_mount_shows_an_exact_change_before_the_database_does(
     while not bob.names(b"/media"):
         await asyncio.sleep(0)
     committed.refresh()
-    assert (len(overlay), bob.names(b"/media")) == (0, [b"new"])
+    assert (len(overlay), journal.unsettled_count, bob.names(b"/media")) == (0, 0, [b"new"])
 
 
 @pytest.fixture
@@ -303,12 +318,12 @@ async def test_a_promised_name_is_its_makers(
 
 
 async def test_a_mount_shows_what_its_program_made_in_place_of_what_is_gone(
-    members: World, media: DataStore, bob: WritingMember, outdated: feed_pb2.Create
+    members: World, media: DataStore, bob: WritingMember, journal: Journal, outdated: feed_pb2.Create
 ) -> None:
     """Before the database shows either."""
     reader = bob.catalog.reader
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
-    committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
     lock = await bob.make(media.feed_id, b"lock")
     assert words(await bob.submit.submit(media.feed_id, [lock], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert overlay.lookup(top, b"lock").number == outdated.inode
@@ -320,13 +335,13 @@ async def test_a_mount_shows_what_its_program_made_in_place_of_what_is_gone(
 
 
 async def test_a_mount_shows_a_name_that_is_made_and_removed_again_and_again(
-    members: World, media: DataStore, bob: WritingMember
+    members: World, media: DataStore, bob: WritingMember, journal: Journal
 ) -> None:
     """The database has the second file while the mount still shows the removal of the first."""
     members.flows = False
     reader = bob.catalog.reader
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
-    committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
     first = await bob.make(media.feed_id, b"lock")
     assert words(await bob.submit.submit(media.feed_id, [first], compare_and_set=True, shown=True)) == ["APPLIED"]
     committed.show(reader.store(media.feed_id), first.operation)

@@ -67,7 +67,7 @@ class Writer:
         self._observer = observer
         dirty = DirtyTable(StorageNeed(committer.space, clock.monotonic))
         self._leases = leases = Leases(committer, lambda *key: self.write_back.settle(*key), clock.monotonic)
-        self.view = view = TreeView(library, leases, dirty, committer, author.domain, clock.monotonic)
+        self.view = view = TreeView(library, leases, journal, dirty, committer, author.domain, clock.monotonic)
         self.write_back: WriteBack = WriteBack(
             journal,
             dirty,
@@ -115,6 +115,7 @@ class Writer:
         try:
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self.write_back.wait()
+            self.view.committed.close()
         except (TimeoutError, CollectiveError) as failure:
             self._observer.warning("mount.unsent", reason=str(failure), journal_bytes=self.journal.size_bytes)
         finally:

@@ -82,7 +82,7 @@ class Commits:
             if not is_leased:
                 if self._write_back.expedite_dependencies(store.feed_id, planned[0], of_directory=planned[1]):
                     continue  # an upload may take minutes, and the lease comes sooner
-                return await self._leases.past_outage(partial(self._compare_and_set, store, planned[0]))
+                return await self._leases.past_outage(partial(self._compare_and_set, store, *planned))
             if unanswered is not None:
                 planned = unanswered, planned[1]  # the owner ignores whatever else comes under a known id
             elif not own and (exclusive or _moves_folder_elsewhere(planned)):
@@ -91,7 +91,7 @@ class Commits:
                         return planned[0]
                     await self._write_back.before(store.feed_id, planned[0], of_directory=planned[1])
                     in_doubt = True
-                    return await self._compare_and_set(store, planned[0])
+                    return await self._compare_and_set(store, *planned)
                 except Unreachable:
                     unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
@@ -150,14 +150,16 @@ class Commits:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))
 
-    async def _compare_and_set(self, store: DataStore, operation: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
+    async def _compare_and_set(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, of_directory: bool
+    ) -> feed_pb2.TreeOperation:
         """Have the coordinator commit it now, past the queue. Raises: OSError if it is refused; Unreachable."""
         change = submit_pb2.StagedOperation(operation=operation)
         (outcome,) = await self._committer.submit(store.feed_id, [change], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if store.owner != self._own_domain:
-            self._view.committed.show(store, operation)
+            self._view.committed.show(store, operation, of_directory=of_directory)
         return operation
 
 

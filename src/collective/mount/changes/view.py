@@ -29,6 +29,7 @@ from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
 from collective.mount.coordinator_interface import Committer
+from collective.mount.journal.journal import Journal
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Settled
 from collective.mount.writeback.flush import Flush
@@ -101,6 +102,7 @@ class TreeView:
         self,
         library: Reader,
         leases: Leases,
+        journal: Journal,
         dirty: DirtyTable,
         committer: Committer,
         own_domain: str,
@@ -113,7 +115,7 @@ class TreeView:
         self._leases = leases
         self.leased = LeasedNames(library, leases)
         self.overlay = Overlay(self.leased)
-        self.committed = CommittedChanges(self.overlay, library.has_change, now)
+        self.committed = CommittedChanges(self.overlay, journal, library.has_change, now)
         self._dirty = dirty
         self._committer = committer
         self._stores: dict[bytes, DataStore] = {}
