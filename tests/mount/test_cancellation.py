@@ -184,11 +184,8 @@ async def test_a_write_to_another_name_of_a_replaced_file_is_recovered(
     assert world.listing() == {b"backup": b"edited", b"text": b"second"}
 
 
-@pytest.mark.parametrize("is_answered", [False, True])
-@pytest.mark.parametrize("is_changed_elsewhere", [False, True])
-async def test_the_next_save_expects_a_write_that_overtook_it(
-    world: World, mount: Mount, is_changed_elsewhere: bool, is_answered: bool
-) -> None:
+async def edit_backup_behind_two_saves(world: World, mount: Mount) -> int:
+    """The first save is cancelled, so the edit can overtake the second. Returns the edited file's number."""
     old = await mount.put(b"text", b"old")
     link(mount, old, b"backup")
     await mount.replay.wait()
@@ -197,6 +194,15 @@ async def test_the_next_save_expects_a_write_that_overtook_it(
     mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
     await mount.write(old, 0, b"edited")
     await submitted(mount.replay)
+    return old
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("is_changed_elsewhere", [False, True])
+async def test_the_next_save_expects_a_write_that_overtook_it(
+    world: World, mount: Mount, is_changed_elsewhere: bool, is_answered: bool
+) -> None:
+    old = await edit_backup_behind_two_saves(world, mount)
     with nullcontext() if is_answered else patch.object(FileFlusher, "answered", return_value=Settled([])):
         mount.replay.end_rest(world.ino(old))
         await until(lambda: world.read(b"backup") == b"edited")
@@ -205,6 +211,23 @@ async def test_the_next_save_expects_a_write_that_overtook_it(
         world.write(old, b"another's")
     await replayed(world, world.killed())
     assert world.read(b"text") == (b"another's" if is_changed_elsewhere else LARGE)
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_the_next_save_expects_a_write_that_is_committed_after_recovery(
+    world: World, mount: Mount, is_committed: bool
+) -> None:
+    async def commit_earlier_call(place: str) -> None:
+        if place == "submit" and is_committed:
+            await world.committer().submit(*unanswered.call_args.args, compare_and_set=False)
+
+    old = await edit_backup_behind_two_saves(world, mount)
+    with patch.object(mount.committer, "submit", side_effect=Unreachable("no answer")) as unanswered:
+        mount.replay.end_rest(world.ino(old))
+        await until(lambda: unanswered.called)
+        async with mounted(world, world.committer(commit_earlier_call), world.killed()) as again:
+            await again.replay.wait()
+    assert world.listing() == {b"backup": b"edited", b"text": LARGE}
 
 
 async def test_a_recovered_save_that_is_replaced_does_not_wait_for_room(world: World) -> None:

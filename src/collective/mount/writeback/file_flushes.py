@@ -326,6 +326,11 @@ class FileFlusher:
         seqs: list[int] = []
         arrived: list[Flush] = []
         vacated: list[tuple[int, int, bytes]] = []
+        if queue.contents_in_doubt and (sent := [one.operation for one in batch if one.change and not one.refusal]):
+            for content in queue.contents_in_doubt:
+                if content.operation not in sent and self._is_committed(content.operation.id):
+                    self.update_preconditions(queue, content)
+            queue.contents_in_doubt.clear()
         for item in batch:
             if not item.operation_seq and item.refusal is None and not item.is_surprise:
                 self.update_preconditions(queue, item)

@@ -69,8 +69,11 @@ def take_up(
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
     for flush in flushes:  # a removal that the content overtook is ahead of it again
-        if not flush.create_seq and library.has_change(flush.change.operation.id):
-            contents.update_preconditions(queue_of(flush.store_id), QueuedChange([], flush.change))
+        queue, content = queue_of(flush.store_id), QueuedChange([], flush.change)
+        if not flush.create_seq and library.has_change(content.operation.id):
+            contents.update_preconditions(queue, content)
+        elif queue.outdated_by(content):
+            queue.contents_in_doubt.append(content)
     unsent = {(one.store_id, ino & NUMBER_MASK) for ino, one in (newest | files).items()}
     for store_id, number in _saves_without_content(library, operations, unsent):
         contents.cancel_names(queue_of(store_id), number, ticket=0)

@@ -108,6 +108,9 @@ class StoreQueue:
         self.creates: dict[int, QueuedChange] = {}  # of files that the library does not have, by inode number
         self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
         self.failure: CollectiveError | None = None  # of the last attempt to send
+        self.contents_in_doubt: list[QueuedChange] = []
+        """Recovered contents that would outdate a removal if the coordinator still commits the dead mount's last batch.
+        It commits in order, so its first answer decides that; until then a batch has one operation."""
         self._is_sending = False
 
         # when the next batch goes
@@ -371,6 +374,8 @@ class StoreQueue:
             if item.change is not None:
                 size += item.change.ByteSize()
                 item.takes_content = False
+                if self.contents_in_doubt:
+                    break
             if not item.operation_seq and any(not self.schedule.is_taken(one.ticket) for one in self.outdated_by(item)):
                 break  # the answer to this content updates the precondition of a removal
         return batch
