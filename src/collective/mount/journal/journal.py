@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -169,16 +170,25 @@ class Journal:
     ) -> None:
         """Replace a file's live operation. It is written with the next record, atomically with all that is rewritten,
         settled or disowned until then."""
-        flags, payload = records.IN_DOUBT if in_doubt else 0, store_id + operation.SerializeToString()
+        self._hold_rewrite(seq, records.IN_DOUBT if in_doubt else 0, store_id + operation.SerializeToString())
+        self._unrecorded = self._unrecorded or [0]  # no sync succeeds without it
+
+    def mark_in_doubt(self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+        """Flag a file's live operation. On a full disk a sync succeeds without the flag: sending may free the space."""
+        self._hold_rewrite(seq, records.IN_DOUBT, store_id + operation.SerializeToString())
+
+    def _hold_rewrite(self, seq: int, flags: int, payload: bytes) -> None:
         self._live.rewritten[seq] = flags, payload
         self._held_rewrites += records.pack_record(Kind.OPERATION, flags, seq, payload)
-        self._unrecorded = self._unrecorded or [0]  # the settlement is the commit record
 
     def write_held(self) -> None:
         """When this returns, the journal has everything that was held or settled. Raises: Full, Unreachable."""
         self._sync.check()
         if self._held or self._unrecorded:
             self._write()
+        elif self._held_rewrites:  # only those of `mark_in_doubt`
+            with suppress(Full):
+                self._write()
 
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
@@ -371,7 +381,8 @@ class Journal:
     def _write(self, *parts: Buffer) -> None:
         """What is held or settled goes first. When that is lost, changes are sent again without effect."""
         # a removed file's records are disowned and then settled, and the ballast has room for each once
-        settled = records.pack_settled([*dict.fromkeys(self._unrecorded)]) if self._unrecorded else ()
+        seqs = [*dict.fromkeys(self._unrecorded)]
+        settled = records.pack_settled(seqs or [0]) if seqs or self._held_rewrites else ()  # it commits the rewrites
         self.space.grown(self._active.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))
         self.pauses.end()
         self._held.clear()
