@@ -28,6 +28,7 @@ from collective.wire import feed_pb2, submit_pb2
 
 FOLDER = Path(__file__).parents[1] / "golden" / "mount"
 GOLDEN = FOLDER / "journal-2.segment"
+IN_DOUBT = FOLDER / "journal-2-in-doubt.segment"
 SETTINGS = JournalSettings(reserve_bytes=0, reserve_share=0.0)
 STORE = bytes(range(32))
 INO = 7 << 40 | 100
@@ -137,3 +138,41 @@ async def test_the_golden_journal_is_taken_up(tmp_path: Path, form: int) -> None
     assert not any(isinstance(record, TruncateRecord) for record in journal.recovered)
     await journal.close()
     folder.release()
+
+
+async def write_in_doubt(mounts: Path) -> bytes:
+    """A segment with an operation that is appended in doubt, and one that is flagged by a rewrite."""
+    folder = JournalFolder(mounts, SETTINGS, b"boot id", SILENT)
+    journal = await folder.open(Path("/mnt"))
+    journal.append_operation(STORE, OPERATION, of_directory=True, in_doubt=True)
+    journal.mark_in_doubt(journal.append_operation(STORE, OPERATION), STORE, OPERATION)
+    await journal.close()
+    folder.release()
+    return next(mounts.glob("*/*.segment")).read_bytes()
+
+
+async def test_operations_in_doubt_are_written_as_the_document_says(tmp_path: Path) -> None:
+    operation, expected = STORE + OPERATION.SerializeToString(), b"CJOURNAL" + struct.pack(">II", 2, 1)
+    for kind, flags, seq, payload in [
+        (1, 0, 1, b"boot id"),
+        (2, 3, 2, operation),
+        (2, 0, 3, operation),
+        (2, 2, 3, operation),
+        (9, 0, 0, bytes(8)),
+    ]:
+        head = struct.pack(">IBBHQ", len(payload), kind, flags, 0, seq)
+        expected += head + blake3(head + payload).digest()[:8] + payload
+    assert await write_in_doubt(tmp_path / "mounts") == IN_DOUBT.read_bytes() == expected
+
+
+async def test_the_golden_operations_in_doubt_are_recovered(tmp_path: Path) -> None:
+    (tmp_path / "journal-1").mkdir()
+    shutil.copy(IN_DOUBT, tmp_path / "journal-1" / "00000001.segment")
+    folder = JournalFolder(tmp_path, SETTINGS, b"another boot", SILENT)
+    journal = await folder.open(Path("/mnt"))
+    await journal.close()
+    folder.release()
+    assert journal.recovered == (
+        OperationRecord(2, STORE, OPERATION, of_directory=True, in_doubt=True),
+        OperationRecord(3, STORE, OPERATION, in_doubt=True),
+    )
