@@ -192,8 +192,8 @@ async def edit_backup_behind_two_saves(world: World, mount: Mount) -> int:
     first = await save_expecting(mount, old)
     mount.rename(await mount.put(b"tmp", LARGE), b"tmp", b"text", first)
     mount.replay.removed(world.ino(first), is_open=False, cancels_upload=True)
-    await mount.write(old, 0, b"edited")
     await submitted(mount.replay)
+    await mount.write(old, 0, b"edited")  # last: the next tick may send it
     return old
 
 
