@@ -45,3 +45,25 @@ def test_only_files_with_another_size_or_time_are_read(federation: Federation, t
 
     assert alice.ok("put", source, "/media/all", "--json").json["unread_files"] == 0
     assert different() == set()
+
+
+@pytest.mark.long
+def test_a_file_is_skipped_only_while_a_node_has_it(federation: Federation, tmp_path: Path) -> None:
+    """Asking the node needs no room in the quota."""
+    alice = federation.found("alice", storage="")
+    alice.start()
+    alice.storage = "1GB"
+    alice.add_node()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "set", "/media", "--quota", "100kB")
+    (film := tmp_path / "film").write_bytes(os.urandom(100_000))
+    put = ("put", film, "/media/film", "--skip-unchanged", "--json")
+    alice.ok(*put)
+    assert alice.ok(*put).json["unread_files"] == 1
+
+    alice.nodes[0].terminate()
+    alice.nodes[0].wait()
+    alice.add_node()
+    assert alice.ok(*put).json["sent_bytes"] == 100_000
+    alice.ok("get", "/media/film", tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == film.read_bytes()

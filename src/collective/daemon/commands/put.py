@@ -257,7 +257,8 @@ class _Put:
 
     async def _encrypt(self, portion: list[LocalFile]) -> list[_UploadedFile]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
-        outcomes = await asyncio.to_thread(self._unchanged, portion) if self.options.skip_unchanged else {}
+        unchanged = await asyncio.to_thread(self._unchanged, portion) if self.options.skip_unchanged else []
+        outcomes: _Outcomes = {one.file.path: one for one in unchanged} if await self._is_on_nodes(unchanged) else {}
         self.progress.of_file()(sum(file.size_bytes for file in portion if file.path in outcomes))
         left = [file for file in portion if file.path not in outcomes]
         for _ in range(TICKETS_TRIED):
@@ -272,9 +273,9 @@ class _Put:
                 self._fail(file, error)
         return [one for file in portion if isinstance(one := outcomes[file.path], _UploadedFile)]
 
-    def _unchanged(self, portion: list[LocalFile]) -> _Outcomes:
+    def _unchanged(self, portion: list[LocalFile]) -> list[_UploadedFile]:
         """The files that have the size and mtime of a version that this home holds, each with that version."""
-        found: _Outcomes = {}
+        found = []
         for file in portion:
             if file.size_bytes > INLINE_LIMIT_BYTES:
                 with suppress(*ABOUT_ONE_FILE):  # reading the file reports it
@@ -282,7 +283,7 @@ class _Put:
                     node = self._held_file(put)
                     stamp = file.size_bytes, put.mtime_nanoseconds
                     if node and (node.size_bytes, node.mtime_ns) == stamp and self._reuse_content(put, node):
-                        found[file.path] = _UploadedFile(file, put, 0, is_unread=True)
+                        found.append(_UploadedFile(file, put, 0, is_unread=True))
         return found
 
     async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
