@@ -295,6 +295,8 @@ class FileSystem:
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:
             found = await self.check_name(ino, flags, thread)
+        if found is None and to_read and self.again.is_retrying(thread) and self.is_gone(ino):
+            found = self._files.node_of_removed(ino)  # reached without a name: /proc/self/fd, /proc/self/exe
         return await self._open(ino, flags, found, by_root=by_root, thread=thread)
 
     async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:

@@ -43,6 +43,9 @@ class LookedUpAgain:
             kept = self._found[thread] = {}
             asyncio.get_running_loop().call_later(KEPT_SECONDS, self._expire, thread, kept)
 
+    def is_retrying(self, thread: int) -> bool:
+        return thread in self._found
+
     def _expire(self, thread: int, kept: dict[int, _Found]) -> None:
         if self._found.get(thread) is kept:  # else it belongs to a later retry
             del self._found[thread]
