@@ -1,4 +1,4 @@
-"""Real mounts: files that become shorter or are replaced elsewhere while a program reads them."""
+"""Real mounts: files that are replaced elsewhere while a program reads them."""
 
 import asyncio
 

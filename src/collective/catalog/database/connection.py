@@ -292,7 +292,8 @@ class Database:
 
 
 def _rows_in_memory(connection: sqlite3.Connection, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
-    """The rows of a query whose sort found no room on the disk."""
+    """The rows of a query whose sort found no room on the disk. Not for the connection that writes: the pragma would
+    drop its temporary triggers."""
     connection.execute("PRAGMA temp_store = MEMORY")
     try:
         return connection.execute(query, values).fetchall()
