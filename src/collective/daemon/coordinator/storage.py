@@ -16,7 +16,7 @@ from collective.transfer.api.chunk_places import ChunkPlaces
 from collective.transfer.api.pins import PinService
 from collective.transfer.api.purge import PurgeService
 from collective.transfer.api.trash import TrashService
-from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.content.ticket_client import BatchingTicketProvider
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -56,7 +56,7 @@ class Storage:
         self.drain = NodeDrain(nodes, tickets, clock, context.observer, own_domain, context.home.note_draining)
         self.drain.resume(context.home.draining())
         self.tiers = NodeTiers(catalog, nodes, self.drain)
-        provider = RpcTicketProvider(coordinators)
+        provider = BatchingTicketProvider(coordinators)
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present, away = context.peer_directory.present, context.peer_directory.away
         remote = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away, nodes.uplink)

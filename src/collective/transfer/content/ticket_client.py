@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from math import inf
 from typing import TypeVar
 
@@ -12,12 +13,12 @@ from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
-from collective.core.errors import Corrupt, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.sizes import MIB
 from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS, PING, PeerMethod
 from collective.net.data.connection import DataConnection
 from collective.net.decoding import decoded
-from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead
+from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead, tickets_in
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, lane_pb2
 
@@ -29,6 +30,8 @@ MOST_ANSWER_BYTES = 4 * MIB  # tickets, lists of chunks and first bytes of many 
 STREAM_SECONDS = 30.0  # 8 MiB at 2 Mbit/s; a silent holder is overtaken by the next long before
 OFF_SECONDS = 30.0  # a home is taken for switched off after so long: a command's further attempts are all made
 BACK_OFF_SECONDS = 1.0
+VERSIONS_PER_BATCH = 8  # four fill the window of files; with two of 16 a repair over 40 ms takes a fifth longer
+SLOW_SECONDS = 0.1  # for a ticket; such a line would idle between batches, a third of the time at 300 ms
 _Request = TypeVar("_Request", bound=Message)
 _Reply = TypeVar("_Reply", bound=Message)
 
@@ -128,7 +131,9 @@ class RpcTicketProvider:
         self.ahead.fetch(holder_domain, store_id, version_ids)
         return True
 
-    async def _open_many(self, holder_domain: str, request: control_pb2.OpenVersionsRequest) -> ManyOpened | None:
+    async def _open_many(
+        self, holder_domain: str, request: control_pb2.OpenVersionsRequest, *, stays: bool = True
+    ) -> ManyOpened | None:
         connection = self._connection(holder_domain)
         if connection is None or not connection.answers(OPEN_VERSIONS.number):
             return None
@@ -140,6 +145,7 @@ class RpcTicketProvider:
                 request.SerializeToString(),
                 into=memoryview(memory),
                 timeout_seconds=TIMEOUT_SECONDS,
+                stays=stays,
             )
             message_bytes = decoded(lane_pb2.CallReply, answer.head).message_bytes or len(answer.body)
             reply = decoded(OPEN_VERSIONS.reply, bytes(answer.body[:message_bytes]))
@@ -196,3 +202,64 @@ class RpcTicketProvider:
         except TimeoutError:
             raise Unreachable(f"{holder_domain} did not send the bytes in time") from None
         return hash_bytes, got
+
+
+@dataclass
+class _Batch:
+    """Versions of one DataStore that one call opens."""
+
+    tickets: dict[bytes, control_pb2.OpenVersionReply | None]
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    timeout: Unreachable | None = None
+
+
+class BatchingTicketProvider(RpcTicketProvider):
+    """Small files that are opened in the same turn of the event loop share a call. Unlike those of a `Batcher` the
+    calls overlap, so no file waits for another's round trip. What a batch does not bring is asked for alone."""
+
+    def __init__(self, coordinators: PeerCalls) -> None:
+        super().__init__(coordinators)
+        self._memory = BufferPool(0)  # months may pass until the next repair
+        self._gathering: dict[tuple[str, bytes], _Batch] = {}  # by member and DataStore
+
+    async def open(
+        self, holder_domain: str, store_id: bytes, version_id: bytes, *, with_content: bool = False
+    ) -> control_pb2.OpenVersionReply:
+        is_batched = with_content and self._answer_seconds.get(holder_domain, 0.0) < SLOW_SECONDS
+        ticket = await self._open_in_batch(holder_domain, store_id, version_id) if is_batched else None
+        return ticket or await super().open(holder_domain, store_id, version_id, with_content=with_content)
+
+    async def _open_in_batch(
+        self, domain: str, store_id: bytes, version_id: bytes
+    ) -> control_pb2.OpenVersionReply | None:
+        """The first caller makes the call for all. Raises: Unreachable."""
+        batch = self._gathering.get((domain, store_id))
+        if batch is not None and len(batch.tickets) < VERSIONS_PER_BATCH:
+            batch.tickets[version_id] = None
+            await batch.ended.wait()
+        else:
+            batch = self._gathering[domain, store_id] = _Batch({version_id: None})
+            asyncio.get_running_loop().call_soon(self._gathering.pop, (domain, store_id), None)
+            try:
+                await asyncio.sleep(0)
+                if len(batch.tickets) > 1:
+                    await self._ask(domain, store_id, batch)
+            finally:
+                batch.ended.set()
+        if batch.timeout:
+            raise batch.timeout.bare()
+        return batch.tickets[version_id]
+
+    async def _ask(self, domain: str, store_id: bytes, batch: _Batch) -> None:
+        ids, now = list(batch.tickets), asyncio.get_running_loop().time
+        request = control_pb2.OpenVersionsRequest(store_id=store_id, version_ids=ids, opened=ids, with_beginnings=True)
+        deadline = now() + TIMEOUT_SECONDS
+        try:
+            answer = await self._open_many(domain, request, stays=False)
+        except CollectiveError as error:
+            if isinstance(error, Unreachable) and now() >= deadline:  # else another path may lead there in time
+                batch.timeout = error.bare()
+            return
+        for version_id, ticket, encrypted in tickets_in(answer, ids) if answer else ():
+            ticket.sealed = encrypted
+            batch.tickets[version_id] = ticket

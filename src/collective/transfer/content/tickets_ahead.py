@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -32,6 +32,18 @@ ManyOpened = tuple[control_pb2.OpenVersionsReply, Sequence[bytes]]
 
 AskVersions = Callable[[str, control_pb2.OpenVersionsRequest], Awaitable[ManyOpened | None]]
 """(member, request) -> the answer; None when it is not to be had in a quick way. Raises: CollectiveError."""
+
+
+def tickets_in(
+    answer: ManyOpened, asked: Sequence[bytes]
+) -> Iterator[tuple[bytes, control_pb2.OpenVersionReply, bytes]]:
+    """(version id, ticket, first encrypted segments) of the versions that were granted."""
+    reply, attached = answer
+    for version_id, opened, encrypted in zip(asked, reply.versions, attached, strict=False):
+        if opened.signed_ticket:
+            ticket = control_pb2.OpenVersionReply(nodes=reply.nodes)
+            ticket.MergeFrom(opened)  # a part of the answer would keep the memory of all of it
+            yield version_id, ticket, encrypted
 
 
 class TicketAhead(NamedTuple):
@@ -149,12 +161,8 @@ class TicketsAhead:
                 self._used[domain, store_id] = [*used, *self._used.get((domain, store_id), ())]
             return
         loop = asyncio.get_running_loop()
-        reply, attached = answer
-        for version_id, opened, encrypted in zip(version_ids, reply.versions, attached, strict=False):
-            if opened.signed_ticket:
-                ticket = control_pb2.OpenVersionReply(nodes=reply.nodes)
-                ticket.MergeFrom(opened)  # a part of the answer would keep the memory of all of it
-                self._keep(version_id, TicketAhead(domain, loop.time() + KEPT_SECONDS, ticket, encrypted))
+        for version_id, ticket, encrypted in tickets_in(answer, version_ids):
+            self._keep(version_id, TicketAhead(domain, loop.time() + KEPT_SECONDS, ticket, encrypted))
         if self._forgetting is not None:
             self._forgetting.cancel()
         self._forgetting = loop.call_later(KEPT_SECONDS, self._forget)
