@@ -45,7 +45,7 @@ async def open_version(self, caller, request):
     async with turn:
         chunks = chunks_of_pages(stored_pages(repair.catalog.reader, version))
         node = await repair.nodes.for_writing(version[1], sum(size for _, size in chunks))
-        if lacking := await repair.losses.lacking(version):
+        if lacking := await repair.losses.lacking(chunks):
             await repair._pull(version, lacking, stored_pages(repair.catalog.reader, version))
     asyncio.create_task(forget(node, [id_ for id_, _ in chunks]))
     return await opened(self, caller, request)

@@ -157,7 +157,8 @@ class Home:
 
     def at_others(self, version: tuple[bytes, bytes]) -> set[bytes]:
         """The chunks of the homes that this one would ask for a version, and that would answer."""
-        holders = self.homes.present.intersection(self.repair.remote.holders(version, partial_too=True))
+        remote = self.repair.remote
+        holders = self.homes.present.intersection(remote.sources(version, remote.holders(version)))
         return {id_ for one in map(self.homes.reach, holders) if one.serves(self, version) for id_ in one.disk.chunks}
 
     async def _senders(self, member: str, chunk_ids: list[bytes]) -> tuple[set[bytes], set[bytes]]:

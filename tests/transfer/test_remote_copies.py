@@ -169,7 +169,8 @@ class TestForwarding:
                 self.asked.put_nowait(id_)
 
         monkeypatch.setattr(Holder, "read", read)
-        monkeypatch.setattr(RemoteCopies, "holders", Mock(return_value=["broken", "whole"]))
+        for method in ("holders", "sources"):
+            monkeypatch.setattr(RemoteCopies, method, Mock(return_value=["broken", "whole"]))
         monkeypatch.setattr(RemoteCopies, "_client", Mock(return_value=self.host))
 
     async def forward(self) -> list[int]:

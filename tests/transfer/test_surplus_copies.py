@@ -450,7 +450,8 @@ async def test_a_copy_that_is_still_there_brings_back_the_last_one(world: World)
     await world.days_pass(world.carol, 9)
     assert set(world.disks[CAROL].chunks) == world.chunks
     nothing: Any = None
-    assert RemoteCopies(world.alice, nothing, nothing, nothing).holders(version, partial_too=True) == [BOB, CAROL]
+    remote = RemoteCopies(world.alice, nothing, nothing, nothing)
+    assert remote.sources(version, remote.holders(version)) == [BOB, CAROL]
 
 
 async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(world: World) -> None:
@@ -940,6 +941,7 @@ async def test_a_repair_begins_only_files_that_fit_together(world: World) -> Non
     refused = asyncio.Event()
 
     async def all_for_writing(key: bytes, needed_bytes: int) -> None:
+        await asyncio.sleep(0)
         if needed_bytes > 150:
             refused.set()
             raise Full(f"{needed_bytes} wanted", "add a node")
@@ -1012,7 +1014,7 @@ async def test_a_file_that_is_reported_during_its_check_is_checked_again(world: 
     await care.tick(1)
     world.disks[ALICE].chunks.clear()
     care.losses.check_soon(version)
-    with patch.object(care.losses, "lacking", side_effect=care.losses.check_soon):
+    with patch.object(care.losses, "lacking", side_effect=lambda _: care.losses.check_soon(version)):
         await care.losses.tick(2)
     await care.losses.tick(3)
     assert holdings.all_lost_here(world.alice.writer) == {version}

@@ -102,7 +102,6 @@ class ChunkRepair:
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
     _reserved_bytes: int = 0  # that the fetches under way have yet to store
-    _reserving: asyncio.Lock = field(default_factory=asyncio.Lock)
     _passes: dict[str, _Pass] = field(default_factory=dict)  # each holder's last; "" for versions without one
     _lengths: dict[str, int] = field(default_factory=dict)  # of the queues that are not empty
     _silent: Set[str] = frozenset()  # members that cannot send what they wrote
@@ -210,12 +209,13 @@ class ChunkRepair:
         is open, in which the caller states the copy. `absent`: members that would only cost a timeout.
         Returns the bytes fetched. Raises: Unreachable, Full, others."""
         pages = stored_pages(self.catalog.reader, version)
-        ids = [id_ for id_, _ in chunks_of_pages(pages)]
+        chunks = chunks_of_pages(pages)
+        ids = [id_ for id_, _ in chunks]
         await needing.enter_async_context(self.guard.needing(ids))
         needing.enter_context(self.losses.watching(version))
         async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
-            if lacking := await self.losses.lacking(version):
-                holders = self.remote.holders(version, partial_too=True) if absent else []
+            if lacking := await self.losses.lacking(chunks):
+                holders = self.remote.sources(version, self.remote.holders(version)) if absent else []
                 if holders and absent >= set(holders):
                     raise Unreachable(f"waiting for {' or '.join(sorted(holders))}")
                 await self._pull(version, lacking, pages)
@@ -233,15 +233,23 @@ class ChunkRepair:
                 del nodes[0]
             return await self._store(nodes[0], id_, encrypted)
 
-        async with self._reserving:  # files that fit one by one would fill the disk together, and none be whole
-            nodes = await self.nodes.all_for_writing(version[1], self._reserved_bytes + size_bytes)
-            self._reserved_bytes += size_bytes
+        nodes = await self._reserve(version, size_bytes)
         try:
             async for stored_bytes in self.remote.bring(version, pages, lacking, store):
                 self._reserved_bytes -= stored_bytes
                 size_bytes -= stored_bytes
         finally:
             self._reserved_bytes -= size_bytes
+
+    async def _reserve(self, version: Version, size_bytes: int) -> list[NodeRecord]:
+        """The nodes to write to. Files that fit one by one would else fill the disk together, and none be whole.
+        A lock would pass one file in each turn of the event loop, which breaks up their batches. Raises: Full."""
+        while True:
+            others_bytes = self._reserved_bytes
+            nodes = await self.nodes.all_for_writing(version[1], others_bytes + size_bytes)
+            if self._reserved_bytes <= others_bytes:
+                self._reserved_bytes += size_bytes
+                return nodes
 
     async def _store(self, node: NodeRecord, id_: bytes, encrypted: memoryview) -> None:
         """Small chunks of concurrent fetches share a ticket, a call and the disk's syncs."""

@@ -102,12 +102,18 @@ class RemoteCopies:
     _lines: dict[tuple[str, int], _Line] = field(default_factory=dict)  # by member and size class
     _reading: Counter[str] = field(default_factory=Counter)  # by member: reads under way
 
-    def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
-        """Other members that hold a version; `partial_too`: and those that may have some of it."""
-        found = self.catalog.reader.holders(*version)
-        found += self.catalog.reader.partial_holders(*version) if partial_too else []
-        found.sort(key=lambda domain: domain not in self.present)  # an absent one would cost each file a timeout
-        return [domain for domain in found if domain != self.catalog.own_domain]
+    def holders(self, version: Version) -> list[str]:
+        """Other members that hold a version."""
+        return self._others(self.catalog.reader.holders(*version))
+
+    def sources(self, version: Version, holders: list[str]) -> list[str]:
+        """Its `holders`, and the other members that may have some of it."""
+        return self._others(holders + self.catalog.reader.partial_holders(*version))
+
+    def _others(self, domains: list[str]) -> list[str]:
+        """Absent members last: one would cost each file a timeout."""
+        others = (domain for domain in domains if domain != self.catalog.own_domain)
+        return sorted(others, key=lambda domain: domain not in self.present)
 
     async def bring(
         self,
@@ -118,9 +124,9 @@ class RemoteCopies:
     ) -> AsyncIterator[int]:
         """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
         size. Raises: Unreachable with each holder's reason, what `store` raises."""
-        domains, clock = self.holders(version, partial_too=True), self.catalog.clock
+        whole, clock = self.holders(version), self.catalog.clock
+        domains = self.sources(version, whole)
         holders = [Holder(domain, *version, self.provider, self.connections, clock) for domain in domains]
-        whole = self.holders(version) if len(holders) > 1 else domains
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         buffer = memoryview(bytearray(min(max((size for _, size in chunks), default=0), MAX_ENCRYPTED_CHUNK_BYTES)))
         may_stripe = True  # until a chunk is broken: then it has to show whose copy that is

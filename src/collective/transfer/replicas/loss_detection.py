@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Set
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from collective.catalog import Catalog, holdings
@@ -146,7 +147,8 @@ class LossDetector:
         lost = []
         for version in await asyncio.to_thread(sorted, held) if suspects or reported else ():
             with contextlib.suppress(Corrupt, NotFound):  # its pages are missing: the comparison asks for them
-                lost += [version] if await self.lacking(version) else []
+                chunks = chunks_of_pages(stored_pages(self.catalog.reader, version))
+                lost += [version] if await self.lacking(chunks) else []
         await self._lose(lost, chunks=len(missing))
         self._reported -= reported
         is_missing = partial(holdings.is_missing_here, self.catalog.writer)
@@ -192,12 +194,15 @@ class LossDetector:
                 yield (store_id, id_), layout, is_placed
 
     def _lost_one_has_no_list(self) -> bool:
-        layouts = (self.catalog.reader.layout(*version) for version in holdings.versions_lost(self.catalog.writer))
-        return any(self.catalog.reader.page(name) is None for layout in layouts for name in layout.pages)
+        lost = holdings.versions_lost(self.catalog.writer)
+        while versions := list(islice(lost, COMPARED_AT_ONCE)):
+            names = {name for _, layout, _ in self._layouts(versions) for name in layout.pages}
+            if names - self.catalog.reader.pages(list(names)).keys():
+                return True
+        return False
 
-    async def lacking(self, version: Version) -> list[tuple[bytes, int]]:
-        """(id, encrypted size) of the version's chunks that no node in reach has. Notes those that were repaired."""
-        chunks = chunks_of_pages(stored_pages(self.catalog.reader, version))
+    async def lacking(self, chunks: Chunks) -> list[tuple[bytes, int]]:
+        """The chunks that no node in reach has. Notes those that were repaired."""
         there = await self._lookups.submit(chunks)
         for node in self.nodes.all():
             elsewhere = (id_ for id_, _ in chunks if id_ in node.missing and there.get(id_, node) is not node)
