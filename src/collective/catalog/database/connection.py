@@ -40,7 +40,8 @@ IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 ROWS_PER_STATEMENT = (128, 16, 1)  # few forms of a statement: SQLite keeps them
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
-NO_TEMPORARY_FILE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN)  # blocks, quota, inodes
+# a temporary file fails with these on a full disk, past a quota, and without a free inode
+NO_TEMPORARY_FILE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN)
 _ONE_ROW = re.compile(r"([^?]*VALUES )(\((?:\?, )*\?\))([^?]*)")  # all parameters stand in one row of VALUES
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 

@@ -62,7 +62,7 @@ class PutResult:
     links: int = 0
     bytes: int = 0
     sent_bytes: int = 0
-    unread_files: int = 0  # of `files`, by `skip_unchanged`
+    unread_files: int = 0  # how many of `files` were skipped as unchanged
     seconds: float = 0.0
     level_seconds: float = 0.0
     asked: str = "local"
