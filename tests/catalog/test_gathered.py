@@ -84,6 +84,6 @@ def test_a_folder_filled_is_touched_once(database: Database) -> None:
         assert gathered.apply(feed_pb2.TreeOperation(create=create), number) == ""
     gathered.write()
     connection.set_trace_callback(None)
-    assert sum(line.startswith("UPDATE inodes") for line in said) == 1
+    assert [line.count("),(") + 1 for line in said if "DO UPDATE" in line] == [1]  # rows of each statement
     assert sum("FROM inodes" in line for line in said) == 2
     assert connection.execute("SELECT count(*) FROM links WHERE store = ?", (TOGETHER,)).fetchone() == (1000,)

@@ -62,8 +62,14 @@ _COLUMNS = [column.name for column in fields(InodeRow)]
 _values = attrgetter(*_COLUMNS)
 _SELECT = f"SELECT {', '.join(_COLUMNS)} FROM inodes WHERE store = ? AND number = ?"
 _INSERT = f"INSERT INTO inodes (store, {', '.join(_COLUMNS)}) VALUES (?{', ?' * len(_COLUMNS)})"
-_ASSIGNMENTS = ", ".join(f"{column} = ?{at}" for at, column in enumerate(_COLUMNS[1:], 3))
-_UPDATE = f"UPDATE inodes SET {_ASSIGNMENTS} WHERE store = ?1 AND number = ?2"
+# These tables have triggers, so each statement takes its parameters in VALUES: see `Database.execute_many`.
+_UPDATE = f"{_INSERT} ON CONFLICT DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in _COLUMNS[1:])
+_DELETE = "DELETE FROM inodes WHERE (store, number) IN (SELECT * FROM (VALUES (?, ?)))"
+_FORGET = (
+    "DELETE FROM history WHERE (store, inode, change) IN (WITH ended (store, inode, up_to) AS (VALUES (?, ?, ?))"
+    " SELECT h.store, h.inode, h.change FROM ended CROSS JOIN history h USING (store, inode)"
+    " WHERE h.change <= up_to AND +h.replaced_change <= up_to)"
+)  # the rows that `ENDED_UP_TO` selects
 
 
 class InodeTables:
@@ -212,7 +218,7 @@ class InodeTables:
         for by_inode in (self._created, self._changed, self._xattrs):
             by_inode.pop(number, None)
         self._defer("gone", "INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
-        self._defer("inodes", "DELETE FROM inodes WHERE store = ? AND number = ?", number)
+        self._defer("inodes", _DELETE, number)
         self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
 
     def _add_history(self, row: InodeRow, content: bytes | None, *, removed: bool) -> None:
@@ -239,8 +245,7 @@ class InodeTables:
             self._defer("xattrs", "INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", number, name, value)
 
     def forget(self, number: int, up_to_change: int) -> None:
-        statement = f"DELETE FROM history WHERE {ENDED_UP_TO}"
-        self._defer("history", statement, bounded(number), min(up_to_change, (1 << 63) - 1))
+        self._defer("history", _FORGET, bounded(number), min(up_to_change, (1 << 63) - 1))
 
 
 def _columns(content: feed_pb2.Content) -> tuple[bytes | None, bytes | None]:
