@@ -2080,7 +2080,7 @@ class CommitReply(_message.Message):
     staged: _builtins.bool
     """the owner is away: durable here, sent when it is back"""
     changes: _builtins.int
-    """that it came down to"""
+    """that it came down to; an inode's copy with its extended attributes is one"""
     refused_by_members: _builtins.bool
     """no other home will take it; a note says why"""
     @_builtins.property

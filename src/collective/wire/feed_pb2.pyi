@@ -1841,10 +1841,15 @@ class InodeAttributes(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     SYMLINK_TARGET_FIELD_NUMBER: _builtins.int
+    XATTRS_FIELD_NUMBER: _builtins.int
     mode: _builtins.int
     uid: _builtins.int
     gid: _builtins.int
     symlink_target: _builtins.bytes
+    @_builtins.property
+    def xattrs(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetXattr]:
+        """names and values only"""
+
     def __init__(
         self,
         *,
@@ -1852,10 +1857,11 @@ class InodeAttributes(_message.Message):
         uid: _builtins.int = ...,
         gid: _builtins.int = ...,
         symlink_target: _builtins.bytes = ...,
+        xattrs: _abc.Iterable[Global___SetXattr] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "symlink_target", b"symlink_target", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "symlink_target", b"symlink_target", "uid", b"uid", "xattrs", b"xattrs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -67,7 +67,7 @@ class PastTree:
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a folder: names above `after` in byte order. Raises: NotFound, Refused."""
-        if (store := self._store_of(ino)) is None:
+        if (store := _store_of(self._reader, ino)) is None:
             return self._reader.tree.list(ino, after, limit)
         folder = ino & NUMBER_MASK
         query = f"SELECT DISTINCT name {_GONE_FROM} AND name > ? ORDER BY name LIMIT ?"
@@ -83,7 +83,7 @@ class PastTree:
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
-        if (store := self._store_of(node.ino)) is not None:
+        if (store := _store_of(self._reader, node.ino)) is not None:
             last = self._last_change(store)
             # first: a content moves from there to the history
             query = "SELECT content FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
@@ -94,11 +94,8 @@ class PastTree:
         raise NotFound("its content of that time is not kept any more")
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
-        """As they are now; none of what is gone."""
-        try:
-            return self._reader.tree.xattrs(ino)
-        except NotFound:
-            return {}
+        """As `last_xattrs`."""
+        return last_xattrs(self._reader, ino)
 
     def as_removed(self, store: DataStore, number: int, change: int) -> tuple[Node, feed_pb2.Content | None] | None:
         """An inode as `change` removed it, whatever this tree's time, and a file's content; None: it is not kept."""
@@ -109,10 +106,6 @@ class PastTree:
         return node, then and content_in(store.feed_id, then[0]).to_content()
 
     # ------------------------------------------------------------ one folder
-
-    def _store_of(self, ino: int) -> DataStore | None:
-        prefix = ino >> NUMBER_BITS
-        return next((one for one in self._reader.datastores() if one.inode_prefix == prefix and one.readable), None)
 
     @property
     def _present(self) -> JoinedTree | CommittedTree:
@@ -242,6 +235,21 @@ def last_attributes(reader: Reader, store: DataStore, number: int) -> feed_pb2.I
     query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed"
     content = feed_pb2.Content.FromString(reader.database.value(query, *key) or b"")
     return content.removed if content.HasField("removed") else feed_pb2.InodeAttributes(mode=FILE_MODE)
+
+
+def last_xattrs(reader: Reader, ino: int) -> dict[bytes, bytes]:
+    """The extended attributes of an inode as they are, or those that were kept when it was removed."""
+    try:
+        return reader.tree.xattrs(ino)
+    except NotFound:
+        if (store := _store_of(reader, ino)) is None:
+            return {}
+        return {one.name: one.value for one in last_attributes(reader, store, ino & NUMBER_MASK).xattrs}
+
+
+def _store_of(reader: Reader, ino: int) -> DataStore | None:
+    prefix = ino >> NUMBER_BITS
+    return next((one for one in reader.datastores() if one.inode_prefix == prefix and one.readable), None)
 
 
 def held_names(reader: Reader, store: DataStore, number: int) -> bool:

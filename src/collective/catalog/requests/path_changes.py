@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterator
-from contextlib import suppress
 from shlex import quote
 
 from collective.catalog.commit.batch import committed_at
@@ -147,9 +146,7 @@ def copy_node(plan: Planner, node: Node, parent: int, name: bytes, content: feed
     if node.symlink_target is not None:
         more["symlink_target"] = node.symlink_target
     number = plan.create(parent, name, node.mode, **more)
-    with suppress(NotFound):  # of what was removed none are kept
-        for xattr, value in plan.tree.xattrs(node.ino).items():
-            plan.add(set_xattr=feed_pb2.SetXattr(inode=number, name=xattr, value=value))
+    plan.copy_xattrs(node.ino, number)
     return number
 
 

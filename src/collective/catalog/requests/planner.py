@@ -18,7 +18,7 @@ from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.commit.preconditions import token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.past_tree import inodes_at, last_attributes
+from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
@@ -38,6 +38,12 @@ class Plan:
 
     store: DataStore
     changes: Sequence[submit_pb2.StagedOperation] = ()
+    copied_xattrs: int = 0
+
+    @property
+    def count(self) -> int:
+        """Of the changes, as the user sees them: a copy with its extended attributes is one."""
+        return len(self.changes) - self.copied_xattrs
 
 
 def shown_path(path: bytes, owner: str = "") -> str:
@@ -83,6 +89,7 @@ class Planner:
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_NUMBER}
         self._numbers = range(0)  # taken and not used yet
         self._take_count = 1  # next time
+        self._copied_xattrs = 0
 
     def plan(self) -> Plan:
         """The collected operations. The last one, which was asked for, carries the request's id."""
@@ -90,7 +97,7 @@ class Planner:
             add_numbers(self.writer, self.store.feed_id, self._numbers)
         if self.changes:
             self.changes[-1].operation.id.random = self._random
-        return Plan(self.store, self.changes)
+        return Plan(self.store, self.changes, self._copied_xattrs)
 
     def add(self, **change: object) -> submit_pb2.StagedOperation:
         """One more operation."""
@@ -139,6 +146,12 @@ class Planner:
         self.made[parent, name] = number
         return number
 
+    def copy_xattrs(self, source_ino: int, number: int) -> None:
+        """Give a new inode the extended attributes of another, which may be removed."""
+        for name, value in last_xattrs(self.writer.reader, source_ino).items():
+            self.add(set_xattr=feed_pb2.SetXattr(inode=number, name=name, value=value))
+            self._copied_xattrs += 1
+
     def link(self, number: int, parent: int, name: bytes) -> None:
         """Give a file one more name, which is free."""
         nothing = feed_pb2.Expectation(link=feed_pb2.ExpectedLink(parent=parent, name=name))
@@ -182,7 +195,7 @@ class Planner:
         return number
 
     def restored_directory(self, names: list[bytes]) -> int:
-        """As `directory` makes it, but each that was removed gets the mode and owner that it had last."""
+        """As `directory` makes it, but each that was removed gets the attributes that it had last."""
         reader, store = self.writer.reader, self.store
         query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
         for depth, name in enumerate(names):
@@ -192,7 +205,8 @@ class Planner:
             stood = inodes_at(reader, store, names[: depth + 1])
             for number in sorted(stood, key=lambda one: -(reader.database.value(query, store.store_number, one) or 0)):
                 if stat.S_ISDIR((kept := last_attributes(reader, store, number)).mode):
-                    self.create(parent, name, stat.S_IFDIR | stat.S_IMODE(kept.mode), uid=kept.uid, gid=kept.gid)
+                    made = self.create(parent, name, stat.S_IFDIR | stat.S_IMODE(kept.mode), uid=kept.uid, gid=kept.gid)
+                    self.copy_xattrs(located(store, number), made)
                     break
         return self.directory(names, make=True)
 

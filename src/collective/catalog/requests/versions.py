@@ -16,6 +16,7 @@ from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
 from collective.catalog.tree.inode_tables import was_file
+from collective.catalog.tree.namespace import located
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -91,7 +92,10 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     if standing is None:
         kept = last_attributes(plan.writer.reader, plan.store, inode)
         mode = stat.S_IFREG | stat.S_IMODE(kept.mode)
-        plan.create(parent, names[-1], mode, uid=kept.uid, gid=kept.gid, mtime_nanoseconds=mtime_ns, content=content)
+        made = plan.create(
+            parent, names[-1], mode, uid=kept.uid, gid=kept.gid, mtime_nanoseconds=mtime_ns, content=content
+        )
+        plan.copy_xattrs(located(plan.store, inode), made)
         return
     plan.same_store(names[-1], standing)
     if not stat.S_ISREG(standing.mode):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import stat
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import fields
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
@@ -23,6 +23,7 @@ from collective.wire import feed_pb2
 
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
 CHANGES_PER_SEQ = 1024
+KEPT_XATTR_BYTES = 4096  # of a removed inode: all that ext4 stores. No quota counts them
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 # Groups rows `h` of `history` for `count_files`; a row with bytes is no folder's.
 COUNTED_BY = "CASE WHEN NOT h.size_bytes THEN h.content END"
@@ -213,6 +214,7 @@ class InodeTables:
             content = feed_pb2.Content.FromString(row.content or b"")
             content.removed.CopyFrom(feed_pb2.InodeAttributes(mode=row.mode, uid=row.uid, gid=row.gid))
             content.removed.symlink_target = row.symlink_target or b""
+            content.removed.xattrs.extend(self._smallest_xattrs(number))
             self._add_history(row, content.SerializeToString(), removed=True)
         self._inodes[number], self._gone[number] = None, (parent, name)
         for by_inode in (self._created, self._changed, self._xattrs):
@@ -220,6 +222,21 @@ class InodeTables:
         self._defer("gone", "INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
         self._defer("inodes", _DELETE, number)
         self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
+
+    def _smallest_xattrs(self, number: int) -> Iterator[feed_pb2.SetXattr]:
+        """Of an inode that is there, up to `KEPT_XATTR_BYTES` of names and values."""
+        changed, left = self._xattrs[number], KEPT_XATTR_BYTES
+        query = (
+            "SELECT name, value FROM xattrs WHERE store = ? AND inode = ? AND length(value) < ?"
+            " ORDER BY length(name) + length(value), name LIMIT ?"
+        )
+        stored = self._database.rows(query, self._store, number, left, left + len(changed))
+        present = ({} if number in self._gone else dict(stored)) | changed
+        sized = [(len(name) + len(value), name, value) for name, value in present.items() if value is not None]
+        for size_bytes, name, value in sorted(sized):
+            if (left := left - size_bytes) < 0:
+                return
+            yield feed_pb2.SetXattr(name=name, value=value)
 
     def _add_history(self, row: InodeRow, content: bytes | None, *, removed: bool) -> None:
         was = row.number, row.content_change, content, row.version_id, row.size_bytes, row.mtime_ns, row.content_actor

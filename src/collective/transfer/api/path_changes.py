@@ -203,7 +203,7 @@ class PathChangeService:
         plan = await self._plan(request, actor)
         is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
         reply = _reply(request, plan.store)
-        reply.changes = len(plan.changes)
+        reply.changes = plan.count
         await self._ask(plan, _parts(plan), reply)
         if not plan.changes:  # all that was asked is there already
             reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
@@ -223,7 +223,7 @@ class PathChangeService:
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
-            reply.changes = len(plan.changes)
+            reply.changes = plan.count
             left = _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
