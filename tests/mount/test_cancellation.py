@@ -253,13 +253,12 @@ async def test_a_recovered_write_stays_if_others_removed_the_same_link(world: Wo
     assert world.listing() == {b"text": b"edited"}
 
 
-async def test_an_empty_file_is_renamed_while_the_disk_has_no_room_for_the_flag(world: World, mount: Mount) -> None:
+async def test_a_rename_waits_until_the_disk_has_room_for_its_flag(world: World, mount: Mount) -> None:
     empty = await mount.put(b"empty", b"")
     await mount.replay.wait()
     mount.rename(empty, b"empty", b"renamed")
-    mount.create(b"later")
     with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
-        await submitted(mount.replay)
-    assert world.listing() == {b"renamed": b"", b"later": b""}
-    await mount.journal.sync()
-    assert await replayed(world, world.killed()) == []
+        await until(lambda: mount.replay.trouble or b"renamed" in world.listing())
+        assert world.listing() == {b"empty": b""}
+    await mount.replay.wait()
+    assert world.listing() == {b"renamed": b""}

@@ -386,14 +386,7 @@ async def test_the_ballast_holds_the_settlement_of_many_small_writes(place: Plac
     assert journal.size_bytes - before <= (journal.folder / BALLAST).stat().st_size
 
 
-async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
-    place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    journal = await place.open(settings=JournalSettings(segment_bytes=MIB, reserve_bytes=0, reserve_share=0.0))
-    seqs = [await journal.append_write(INO, 0, b"x" * (200 * KIB), 1) for _ in range(12)]
-    kept = journal.append_operation(STORE, operation(b"kept"))
-    journal.settle(seqs)
-    before = journal_numbers(place.path)
+def fill_disk_but_for_ballast(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
     write = Segment.write_at
 
     def full(segment: Segment, position: int, parts: object) -> int:
@@ -402,6 +395,17 @@ async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
         return write(segment, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", full)
+
+
+async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = await place.open(settings=JournalSettings(segment_bytes=MIB, reserve_bytes=0, reserve_share=0.0))
+    seqs = [await journal.append_write(INO, 0, b"x" * (200 * KIB), 1) for _ in range(12)]
+    kept = journal.append_operation(STORE, operation(b"kept"))
+    journal.settle(seqs)
+    before = journal_numbers(place.path)
+    fill_disk_but_for_ballast(journal, monkeypatch)
     assert (journal.folder / BALLAST).stat().st_size
     await journal.sync()
     monkeypatch.undo()
@@ -409,6 +413,18 @@ async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
     assert journal_numbers(place.path) == before[-1:]
     again = await place.open(path=place.copy("killed"))
     assert [record.seq for record in again.recovered] == [kept]
+
+
+async def test_on_a_full_disk_the_ballast_makes_room_for_a_flag(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the rename would hold up the changes whose settlement frees segments."""
+    journal = await place.open(settings=JournalSettings(segment_bytes=KIB, reserve_bytes=0, reserve_share=0.0))
+    await journal.append_write(INO, 0, bytes(KIB), 1)
+    seq = journal.append_operation(STORE, sent := operation(b"sent"))
+    journal.rewrite_operation(seq, STORE, sent, in_doubt=True)
+    fill_disk_but_for_ballast(journal, monkeypatch)
+    await journal.sync()
+    again = await place.open(path=place.copy("killed"))
+    assert again.recovered[-1] == OperationRecord(seq, STORE, sent, in_doubt=True)
 
 
 async def test_a_full_journal_makes_writers_wait_and_then_says_so(place: Place) -> None:

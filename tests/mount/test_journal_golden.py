@@ -145,7 +145,7 @@ async def write_in_doubt(mounts: Path) -> bytes:
     folder = JournalFolder(mounts, SETTINGS, b"boot id", SILENT)
     journal = await folder.open(Path("/mnt"))
     journal.append_operation(STORE, OPERATION, of_directory=True, in_doubt=True)
-    journal.mark_in_doubt(journal.append_operation(STORE, OPERATION), STORE, OPERATION)
+    journal.rewrite_operation(journal.append_operation(STORE, OPERATION), STORE, OPERATION, in_doubt=True)
     await journal.close()
     folder.release()
     return next(mounts.glob("*/*.segment")).read_bytes()

@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -170,25 +169,15 @@ class Journal:
     ) -> None:
         """Replace a file's live operation. It is written with the next record, atomically with all that is rewritten,
         settled or disowned until then."""
-        self._hold_rewrite(seq, records.IN_DOUBT if in_doubt else 0, store_id + operation.SerializeToString())
-        self._unrecorded = self._unrecorded or [0]  # no sync succeeds without it
-
-    def mark_in_doubt(self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
-        """Flag a file's live operation. On a full disk a sync succeeds without the flag: sending may free the space."""
-        self._hold_rewrite(seq, records.IN_DOUBT, store_id + operation.SerializeToString())
-
-    def _hold_rewrite(self, seq: int, flags: int, payload: bytes) -> None:
+        flags, payload = records.IN_DOUBT if in_doubt else 0, store_id + operation.SerializeToString()
         self._live.rewritten[seq] = flags, payload
         self._held_rewrites += records.pack_record(Kind.OPERATION, flags, seq, payload)
 
     def write_held(self) -> None:
         """When this returns, the journal has everything that was held or settled. Raises: Full, Unreachable."""
         self._sync.check()
-        if self._held or self._unrecorded:
+        if self._held or self._held_rewrites or self._unrecorded:
             self._write()
-        elif self._held_rewrites:  # only those of `mark_in_doubt`
-            with suppress(Full):
-                self._write()
 
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
@@ -231,9 +220,7 @@ class Journal:
         try:
             self.write_held()
         except Full:
-            if not self.gains_by_sync:
-                raise
-            self.space.release_ballast()
+            self.space.release_ballast()  # without a sync nothing is sent, and no segment is deleted
             self.write_held()
         for segment in await self._sync.run(self._segments):
             self.space.shrunk(segment.end)

@@ -707,7 +707,7 @@ class WriteBack:
                 ahead = (one for one in self._contents.flushes_of(file.ino) if one.item.ticket < item.ticket)
                 has_content = any(one.is_final and one.covers(file) for one in ahead)
             if not has_content:
-                self.journal.mark_in_doubt(item.operation_seq, queue.store_id, item.operation)
+                self.journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=True)
 
     def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
