@@ -28,7 +28,7 @@ from virtual_homes import Homes, now
 from collective.catalog import Reader, datastores
 from collective.catalog.models import Node
 from collective.catalog.queries import joined_tree
-from collective.core.errors import NotFound, Unreachable
+from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.tasks import run_all
 from collective.mount import writer
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange
@@ -322,6 +322,35 @@ def test_the_next_mount_shows_a_compare_and_set_that_the_database_lacks(tmp_path
             assert await tree_of(mount.writing.view, top(mount), lambda node: read_all(mount, node.ino)) == expected
             await drained(homes, mount)
         assert await library(homes, homes.alice.catalog.reader) == expected
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+def test_a_compare_and_set_on_a_full_disk_is_journalled_before_what_builds_on_it(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = homes.away_until["feed"] = math.inf
+        homes.bob.sender._note_done = AsyncMock()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
+                made = await mount.files.make(top(mount), b"folder", folder())
+            await mount.files.rename((top(mount), b"folder"), (top(mount), b"renamed"), 0)
+            shutil.copytree(tmp_path / "journals", tmp_path / "killed")
+        async with homes.bob.mounted(tmp_path / "killed") as mount:
+            assert mount.files.lookup(top(mount), b"renamed").ino == made.ino
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+def test_a_mount_that_starts_on_a_full_disk_commits_no_compare_and_set(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = math.inf
+        with patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")):
+            async with homes.bob.mounted(tmp_path / "journals") as mount:
+                with pytest.raises(Full):
+                    await mount.files.make(top(mount), b"folder", folder())
+        assert await library(homes, homes.alice.catalog.reader) == {}
 
     play(tmp_path, story)
 

@@ -7,7 +7,6 @@ later records may build on it: after a crash the next mount shows it and sends i
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,7 +15,6 @@ from collective.catalog.models import DataStore
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import CollectiveError
 from collective.mount.journal.journal import Journal
-from collective.mount.writeback.dirty_files import IN_FIRST_WRITE
 from collective.wire import feed_pb2
 
 LONGEST_SECONDS = 60.0  # then the database decides: another member may have undone the change, or the right to see it
@@ -42,7 +40,6 @@ class CommittedChanges:
         self._journal = journal
         self.has_change = has_change
         self._now = now
-        self._numbers = itertools.count(IN_FIRST_WRITE - 1, -1)  # that one is settled like a record of the journal
         self._shown: dict[int, _Shown] = {}
 
     def show(self, store: DataStore, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
@@ -50,10 +47,9 @@ class CommittedChanges:
         if self.has_change(operation.id):
             self.refresh()  # what is shown of earlier changes of that name would hide it
             return
-        try:
-            number = self._journal.append_operation(store.feed_id, operation, of_directory=of_directory, in_doubt=True)
-        except CollectiveError:  # the change is committed, so the program must get no error
-            number = next(self._numbers)
+        number = self._journal.hold_committed(store.feed_id, operation, of_directory=of_directory)
+        with suppress(CollectiveError):  # the change is committed, so the program must get no error
+            self._journal.write_held()
         self._overlay.apply_promised(number, store, operation, operation.time_nanoseconds)
         self._shown[number] = _Shown(operation.id, self._now() + LONGEST_SECONDS)
 

@@ -164,6 +164,17 @@ class Journal:
         """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
 
+    async def prepare_committed(self) -> None:
+        """Before an operation is committed past the journal, for `hold_committed`. Raises: Full, Unreachable."""
+        await self.room(0)
+        self._prepare()
+        self.write_held()
+
+    def hold_committed(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> int:
+        """An operation that its owner has committed; its seq. No later record is written without it. Never fails."""
+        flags = records.IN_DOUBT | (records.OF_DIRECTORY if of_directory else 0)
+        return self._add_held(Kind.OPERATION, flags, store_id + operation.SerializeToString())
+
     def rewrite_operation(
         self, seq: int, store_id: bytes, operation: feed_pb2.TreeOperation, *, in_doubt: bool = False
     ) -> None:
@@ -380,6 +391,9 @@ class Journal:
         self._prepare()
         if len(self._held) >= HELD_RECORDS or len(payload) > HELD_PAYLOAD_BYTES:
             self.write_held()
+        return self._add_held(kind, flags, payload)
+
+    def _add_held(self, kind: Kind, flags: int, payload: bytes) -> int:
         seq = self._next_seq
         self._held += records.pack_record(kind, flags, seq, payload)
         self._next_seq = seq + 1
