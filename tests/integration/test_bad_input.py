@@ -299,8 +299,16 @@ def test_the_library_is_mounted_read_only_on_a_full_disk(small_disk: Path, tmp_p
 
 
 @pytest.mark.long
-def test_a_home_restarts_and_serves_on_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("file_bytes", [1 << 20, 0], ids=["space", "inodes"])
+def test_a_home_restarts_and_serves_on_a_full_disk(small_disk: Path, tmp_path: Path, file_bytes: int) -> None:
     """Twice, although what the first start freed is taken. With room the ballast comes back."""
+
+    def fill(name: str) -> None:
+        for number in range(2000):
+            (small_disk / f"{name}-{number}").write_bytes(bytes(file_bytes))
+
+    assert small_disk.is_mount()
+    subprocess.run(["mount", "-o", "remount,nr_inodes=2000", small_disk], check=True)
     (tmp_path / "film").write_bytes(content := os.urandom(100_000))
     with closing(Federation(small_disk)) as federation:
         alice = federation.found()
@@ -311,12 +319,13 @@ def test_a_home_restarts_and_serves_on_a_full_disk(small_disk: Path, tmp_path: P
         for name in ("first", "second"):
             alice.stop()
             with pytest.raises(OSError, match="No space"):
-                (small_disk / name).write_bytes(bytes(64 << 20))
+                fill(name)
             alice.start()
             alice.ok("get", "/media/film", tmp_path / name)
             assert (tmp_path / name).read_bytes() == content
             assert "changes need room" in alice.ok("status").out
-        (small_disk / "first").unlink()
+        for filler in small_disk.glob("first-*"):
+            filler.unlink()
         alice.stop()
         alice.start()
         assert set((alice.path / "ballast").iterdir()) == ballast

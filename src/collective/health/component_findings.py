@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
@@ -31,6 +32,7 @@ SLOW_SECONDS = 1.0  # a film starts with several questions
 SLOW_ANSWERS = 20  # over a minute and a half
 FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
+HOME_DISK_INODES = 100  # more than the coordinator's ballast frees
 HOME_DISK_SLOW_SECONDS = 5.0  # a busy disk takes a second or two
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
@@ -354,6 +356,7 @@ def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable
         )
     try:
         total_bytes, _, free_bytes = shutil.disk_usage(home)
+        disk = os.statvfs(home)
     except OSError:
         return  # the coordinator ends for that
     if free_bytes < min(total_bytes // HOME_DISK_SHARE, HOME_DISK_BYTES):
@@ -361,6 +364,13 @@ def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable
             "warning" if free_bytes else "error",
             f"the disk with this home's database has {format_size(free_bytes)} left: changes need room there",
             f"make room on the disk of {home}; all goes on by itself then",
+            "home-disk-full",
+        )
+    elif disk.f_favail < min(disk.f_files // HOME_DISK_SHARE, HOME_DISK_INODES):
+        yield Finding(
+            "warning",
+            f"the disk with this home's database has {disk.f_favail} of its inodes left: changes need room there",
+            f"delete files on the disk of {home}; `df -i` counts its inodes",
             "home-disk-full",
         )
 

@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 import os
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from collective.core.whole_files import replace_file, sync_folder
 
-FILE_BYTES = 256 * 1024
-FILE_COUNT = 8  # one for each start: the program that filled the disk takes what an earlier start has freed
+STARTS = 8  # the program that filled the disk takes what an earlier start has freed
+START_BYTES = 256 * 1024
+START_FILES = 8  # inodes: for SQLite's two files, sockets, and a mount
 
 
 def adjust_ballast(folder: Path) -> None:
-    """Delete one ballast file if the disk is full; create the missing ones if it has room."""
-    files = [folder / str(number) for number in range(FILE_COUNT)]
+    """Delete the ballast of one start if the disk lacks space or inodes; create the missing files if it has room."""
+    files = [folder / str(number) for number in range(STARTS * START_FILES)]
     with suppress(OSError):  # opening the database reports a disk that fails
         present = [file for file in files if file.exists()]
-        free_bytes = shutil.disk_usage(folder.parent).free
-        if free_bytes < FILE_BYTES and present:
-            present[-1].unlink()
+        disk = os.statvfs(folder.parent)
+        free_starts = disk.f_bavail * disk.f_frsize // START_BYTES
+        if disk.f_files:  # btrfs counts no inodes
+            free_starts = min(free_starts, disk.f_favail // START_FILES)
+        if not free_starts:
+            for file in present[-START_FILES:]:
+                file.unlink()
             sync_folder(folder)  # a file system may free blocks only with its next commit
-        elif free_bytes > 4 * FILE_COUNT * FILE_BYTES:
+        elif free_starts > 4 * STARTS:
             folder.mkdir(mode=0o700, exist_ok=True)
             for file in set(files).difference(present):
-                replace_file(file, os.urandom(FILE_BYTES), 0o600, synced=False)  # zeros would be compressed
+                content = os.urandom(START_BYTES // START_FILES)  # zeros would be compressed
+                replace_file(file, content, 0o600, synced=False)
