@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import mmap
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -67,3 +69,25 @@ def test_a_file_is_skipped_only_while_a_node_has_it(federation: Federation, tmp_
     assert alice.ok(*put).json["sent_bytes"] == 100_000
     alice.ok("get", "/media/film", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == film.read_bytes()
+
+
+@pytest.mark.long
+def test_changes_that_the_stored_time_would_hide_are_stored(federation: Federation, tmp_path: Path) -> None:
+    """A second write to a mapped page sets no mtime, and all times after 2262 are stored as one."""
+    if subprocess.check_output(["stat", "-f", "-c%T", tmp_path], text=True).strip() == "tmpfs":
+        pytest.skip("tmpfs does not track writes to mapped pages")
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    (source := tmp_path / "source").mkdir()
+    (source / "mapped").write_bytes(bytes(9000))
+    with (source / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        for night in (1, 2):
+            mapped[0] = night
+            (source / "future").write_bytes(mapped[:])
+            os.utime(source / "future", (0, 10**10 + night))
+            if (source / "future").stat().st_mtime < 10**10:  # this file system ends in 2038
+                os.utime(source / "future", (0, night))
+            alice.ok("put", source, "/media/all", "--skip-unchanged")
+    alice.ok("get", "/media/all", copy := tmp_path / "copy")
+    assert {file.name: file.read_bytes()[0] for file in copy.iterdir()} == {"mapped": 2, "future": 2}

@@ -168,6 +168,12 @@ def describe(file: LocalFile) -> control_pb2.PutFile:
     return put
 
 
+def flush_mapped_writes(file: Path) -> None:
+    """Make the next write through a memory map set the mtime: a write to a page that is still dirty does not."""
+    with suppress(OSError), file.open("rb") as opened:  # reading the file reports what is wrong with it
+        os.fdatasync(opened)
+
+
 def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
     """The attributes that people and programs give; those of the system mean something on this machine alone."""
     try:

@@ -21,7 +21,14 @@ from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfig
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.commands.local_tree import LocalFile, describe, judge_own_folders, read_small, read_tree
+from collective.daemon.commands.local_tree import (
+    LocalFile,
+    describe,
+    flush_mapped_writes,
+    judge_own_folders,
+    read_small,
+    read_tree,
+)
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.commands.portion_upload import PortionUpload, nodes_have, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
@@ -36,6 +43,7 @@ from collective.wire import control_pb2
 FILES_AT_ONCE = 8  # of large files, or of groups of small ones
 FILES_TOGETHER = 64  # small ones: while some are on their way, others are encrypted
 LATER_PATIENCE_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
+DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused)
 """Errors that do not keep the next file from being stored."""
 
@@ -280,6 +288,8 @@ class _Put:
             if file.size_bytes > INLINE_LIMIT_BYTES:
                 with suppress(*ABOUT_ONE_FILE):  # reading the file reports it
                     put = self._describe(file)
+                    if put.mtime_nanoseconds != file.status.st_mtime_ns:
+                        continue  # clamped to the range that can be stored, or changed since its size was listed
                     node = self._held_file(put)
                     stamp = file.size_bytes, put.mtime_nanoseconds
                     if node and (node.size_bytes, node.mtime_ns) == stamp and self._reuse_content(put, node):
@@ -362,12 +372,17 @@ class _Put:
             if file.size_bytes <= INLINE_LIMIT_BYTES:
                 put.content.inline = read_small(file.source)
                 put.content.size_bytes = len(put.content.inline)
+            elif self.options.skip_unchanged and self._is_recent(put):
+                flush_mapped_writes(file.source)  # between taking the mtime and reading: the next run trusts that time
         elif (
             standing and stat.S_ISREG(standing.mode) and os.fsencode(os.path.realpath(file.source)).endswith(file.path)
         ):
             # by its path, since the library need not be mounted now
             raise Conflict(f"{file.source} is a link to the file that it would replace", "remove the link")
         return put
+
+    def _is_recent(self, put: control_pb2.PutFile) -> bool:
+        return self.side.fetcher.clock.wall() - put.mtime_nanoseconds / 1e9 < DIRTY_SECONDS
 
     def _keep_version(self, put: control_pb2.PutFile) -> None:
         """When the version that stands there has these very chunks, and this home holds it, it stays: another would be
