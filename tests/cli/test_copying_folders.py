@@ -866,3 +866,28 @@ def test_a_move_fails_when_its_source_is_renamed_after_it_was_stored(
     assert isinstance(result.exception, Refused)
     assert "removed or renamed here by another program" in result.stderr
     assert "stayed" not in f"{result.stderr}{result.exception}"
+
+
+def test_private_folders_are_private_while_get_fills_them(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (source / "mail").mkdir(mode=0o700)
+    (source / "mail/letter").touch()
+    library.run("put", source, "/media/in")
+    monkeypatch.setattr(get, "fetch_each", Mock(side_effect=Refused("interrupted")))
+    library.run("get", "/media/in", tmp_path / "out", fails=True)
+    assert [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("out", "out/mail")] == [0o700, 0o700]
+
+
+def test_get_names_files_and_folders_whose_attributes_the_disk_refuses(
+    library: Library, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (source := tmp_path / "source").mkdir()
+    for name in ("plain", "tagged"):
+        (source / name).touch()
+    for path in (source, source / "tagged"):
+        os.setxattr(path, "user.rating", b"5")
+    library.run("put", source, "/media/in")
+    monkeypatch.setattr(os, "setxattr", Mock(side_effect=OSError(errno.EOPNOTSUPP, "")))
+    said = library.run("get", "/media/in", tmp_path / "usb").stderr
+    assert f"extended attributes, which that disk refuses to set: {tmp_path}/usb/tagged and 1 more" in said

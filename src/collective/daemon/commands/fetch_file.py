@@ -54,7 +54,7 @@ async def fetch_file(
     taken: Container[Path] = (),
 ) -> int:
     """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left. `on_refused`
-    is called where the disk does not let this user set the mode or the time. `keeps_copy`: a whole copy at `target`
+    is called where the disk does not let this user set one of them. `keeps_copy`: a whole copy at `target`
     stays, if every chunk of it is right. `taken`: other targets, which the partial file must not replace.
 
     It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
@@ -226,19 +226,23 @@ def _lock(descriptor: int, partial: Path, target: Path) -> None:
 
 
 def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
-    """Give a whole file its attributes, and make both durable; whether it took mode and time. Raises: OSError."""
-    set_xattrs(descriptor, xattrs)
+    """Give a whole file its attributes, and make both durable; whether it took them all. Raises: OSError."""
+    has_xattrs = set_xattrs(descriptor, xattrs)
     mode = stat.S_IMODE(node.mode) & ~SET_ID_BITS
     has_time = if_supported(lambda: os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns)))
     if mode & OWN_BITS != OWN_BITS:
         os.fsync(descriptor)  # the long wait comes first: a read-only partial file could not be continued
     has_mode = if_supported(lambda: os.fchmod(descriptor, mode))
     os.fsync(descriptor)
-    return has_time and has_mode
+    return has_xattrs and has_time and has_mode
 
 
-def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> None:
-    """Give an open file, or a folder, extended attributes. It must still be writable."""
+def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> bool:
+    """Give an open file, or a folder, extended attributes; whether it took them all. It must still be writable."""
+    has_all = True
     for name, value in xattrs.items():
-        with contextlib.suppress(OSError):  # a file system without them, such as a USB stick's
+        try:
             os.setxattr(target, name, value)
+        except OSError:  # exFAT has none, and ext4 has room for 4 KiB
+            has_all = False
+    return has_all

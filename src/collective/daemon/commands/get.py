@@ -155,7 +155,7 @@ class _Copy:
 
     def _walk(self, top: Node, destination: Path) -> None:
         """Make the folders and whatever has no content; note the files."""
-        _make_folder(destination, top=True)
+        _make_folder(top, destination, top=True)
         waiting = [(top, destination)]
         while waiting:
             folder, target = waiting.pop()
@@ -177,7 +177,7 @@ class _Copy:
                     if not child.is_directory:
                         self._take(child, inside)
                     else:
-                        _make_folder(inside)
+                        _make_folder(child, inside)
                         waiting.append((child, inside))
                 except (Conflict, Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
@@ -251,7 +251,8 @@ class _Copy:
         self._result.bytes += node.size_bytes
 
     def _note_refused(self, target: Path) -> None:
-        self._result.left_out.add("copied without its permissions or time, which that disk refuses to set", target)
+        reason = "copied without its permissions, time or extended attributes, which that disk refuses to set"
+        self._result.left_out.add(reason, target)
 
     def _attributes(self, node: Node, target: Path) -> Mapping[bytes, bytes]:
         """The user's own; those of the system give rights, on the machine where they were given."""
@@ -286,11 +287,12 @@ class _Copy:
                 or set(os.listdir(bytes(target))) - {name for name, _ in folder_entries(self._tree.list, folder.ino)}
             ):
                 return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
+            has_xattrs = True
             with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed
-                set_xattrs(target, self._attributes(folder, target))
+                has_xattrs = set_xattrs(target, self._attributes(folder, target))
             has_mode = if_supported(lambda: target.chmod(stat.S_IMODE(folder.mode)))
             has_time = if_supported(lambda: os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns)))
-            if not (has_mode and has_time):
+            if not (has_xattrs and has_mode and has_time):
                 self._note_refused(target)
 
     def _sync_names(self, destination: Path) -> None:
@@ -309,13 +311,14 @@ def _is_stream(destination: Path) -> bool:
     return False
 
 
-def _make_folder(target: Path, *, top: bool = False) -> None:
+def _make_folder(folder: Node, target: Path, *, top: bool = False) -> None:
     """Raises: Misconfigured. A link where the library has a folder gives way, or files would go where it leads; at the
     top, the person named it."""
     with writing_to(target):
         if not top and target.is_symlink():
             target.unlink()
-        target.mkdir(parents=top, exist_ok=True)
+        mode = 0o777 if folder.store_id is None else folder.mode & 0o777  # a private one is private while it is filled
+        target.mkdir(mode | stat.S_IRWXU, parents=top, exist_ok=True)
         if not os.access(target, os.W_OK | os.X_OK):  # as an earlier run left it; its mode is set last
             target.chmod(target.stat().st_mode | stat.S_IRWXU)
 
