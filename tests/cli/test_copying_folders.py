@@ -891,3 +891,18 @@ def test_get_names_files_and_folders_whose_attributes_the_disk_refuses(
     monkeypatch.setattr(os, "setxattr", Mock(side_effect=OSError(errno.EOPNOTSUPP, "")))
     said = library.run("get", "/media/in", tmp_path / "usb").stderr
     assert f"extended attributes, which that disk refuses to set: {tmp_path}/usb/tagged and 1 more" in said
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("make", [Path.touch, lambda path: path.symlink_to("elsewhere")], ids=["file", "link"])
+def test_put_says_what_to_do_about_a_folder_that_became_a_file(
+    library: Library, source: Path, make: Callable[[Path], None]
+) -> None:
+    (source / "a").mkdir()
+    library.run("put", source, "/media/in")
+    (source / "a").rmdir()
+    make(source / "a")
+    error = library.run("put", source, "/media/in", fails=True).exception
+    assert "rename or remove that folder" in str(error)
+    library.run("mv", "/media/in/a", "/media/in/old")
+    library.run("put", source, "/media/in")

@@ -366,6 +366,11 @@ class _Put:
         if not (file.has_content or put.symlink_target):
             return put
         standing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
+        if standing and standing.is_directory and not file.follows_link:
+            raise Conflict(
+                f"{file.path.decode(errors='replace')} is a folder in the library",
+                "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again",
+            )
         if file.has_content:
             if standing is not None:
                 put.expected_inode, put.expected_version_id = standing.number, standing.version_id or b""
