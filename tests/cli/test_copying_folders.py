@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import stat
+import struct
 import subprocess
 import sys
 import tempfile
@@ -906,3 +907,51 @@ def test_put_says_what_to_do_about_a_folder_that_became_a_file(
     assert "rename or remove that folder" in str(error)
     library.run("mv", "/media/in/a", "/media/in/old")
     library.run("put", source, "/media/in")
+
+
+def set_acl(path: Path, text: str, kind: str = "access") -> None:
+    """`text` as for setfacl, in the kernel's order, with numbers for names and permissions."""
+    tags = {"u:": 1, "u:7": 2, "g:": 4, "g:7": 8, "m:": 16, "o:": 32}
+    entries = [struct.pack("<HHI", tags[entry[:-2]], int(entry[-1]), 7) for entry in text.split(",")]
+    try:
+        os.setxattr(path, f"system.posix_acl_{kind}", struct.pack("<I", 2) + b"".join(entries))
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        pytest.skip("this file system has no ACLs")
+
+
+def test_a_copy_allows_no_more_than_the_acl_of_its_source(library: Library, tmp_path: Path) -> None:
+    modes = {
+        "u::6,u:7:6,g::0,m::6,o::0": 0o600,  # shared with one user; stat(2) says 660
+        "u::6,g::4,g:7:6,m::6,o::4": 0o644,
+        "u::6,u:7:6,g::6,m::4,o::6": 0o644,
+        "u::6,u:7:0,g::4,m::4,o::4": 0o600,  # all but one user
+        "u::6,g::4,g:7:0,m::4,o::4": 0o640,
+    }
+    (source := tmp_path / "source").mkdir()
+    for acl in modes:
+        (source / acl).touch()
+        set_acl(source / acl, acl)
+    set_acl(source, "u::7,u:7:7,g::5,m::7,o::0")
+    result = library.told("put", source, "/media/all")
+    assert (["ACL" in note for note in result["notes"]], result["skipped"]) == ([True], 0)
+    library.run("get", "/media/all", back := tmp_path / "back")
+    assert {file.name: stat.S_IMODE(file.stat().st_mode) for file in back.iterdir()} == modes
+    assert stat.S_IMODE(back.stat().st_mode) == 0o750
+
+
+def test_a_default_acl_is_noted(library: Library, tmp_path: Path) -> None:
+    (source := tmp_path / "source").mkdir()
+    set_acl(source, "u::7,g::0,o::0", "default")
+    assert library.run("put", source, "/media/all").stderr.count("ACLs are left out") == 1
+
+
+def test_new_permissions_are_stored_in_an_append_only_datastore(library: Library, tmp_path: Path) -> None:
+    library.run("datastore", "create", "/vault", "--replicas", "1", "--append-only")
+    (letter := tmp_path / "letter").write_text("Dear Bob")
+    for mode in (0o660, 0o600):
+        letter.chmod(mode)
+        library.run("put", letter, "/vault/letter")
+    library.run("get", "/vault/letter", tmp_path / "back")
+    assert shape(tmp_path / "back") == shape(letter)

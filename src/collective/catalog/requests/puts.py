@@ -70,8 +70,9 @@ def plan_put(
         _create(plan, parent, name, kind, request)
     else:
         _set_attributes(plan, standing, request)
-        plan.set_content(standing, request.content, _mtime_ns(request))
-        _add_layout(plan, request)
+        if not _has_content_and_time(plan, standing, kind, request):
+            plan.set_content(standing, request.content, _mtime_ns(request))
+            _add_layout(plan, request)
 
 
 def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile) -> None:
@@ -150,11 +151,13 @@ def _mtime_ns(request: control_pb2.PutFile) -> int | None:
 
 
 def _is_as_asked(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
-    if stat.S_IFMT(standing.mode) != kind or standing.mtime_ns != _mtime_ns(request):
-        return False
     if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
         return False
-    if _other_xattrs(plan, standing, request):
+    return _has_content_and_time(plan, standing, kind, request) and not _other_xattrs(plan, standing, request)
+
+
+def _has_content_and_time(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
+    if stat.S_IFMT(standing.mode) != kind or standing.mtime_ns != _mtime_ns(request):
         return False
     if kind == stat.S_IFLNK:
         return standing.symlink_target == request.symlink_target

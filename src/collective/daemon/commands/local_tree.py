@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ from collective.wire import control_pb2
 LIBRARY = "collective"  # what mounts of the library are called
 # Local, though without a block device of their own; a mergerfs pool is judged by its branches
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
+ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
+ACL_USER, ACL_GROUP_OBJ, ACL_GROUP = 2, 4, 8  # tags of the entries for a named user, the file's group, a named group
 
 
 @dataclass(frozen=True)
@@ -141,8 +144,8 @@ def _present_status(file: LocalFile) -> os.stat_result:
     return status
 
 
-def describe(file: LocalFile) -> control_pb2.PutFile:
-    """Everything but a regular file's content.
+def describe(file: LocalFile, on_acl: Callable[[Path], None]) -> control_pb2.PutFile:
+    """Everything but a regular file's content, and POSIX ACLs: `on_acl` is called if it has one.
 
     Raises: Misconfigured (it is gone, or may not be read), Conflict (something else than a file has taken its place).
     """
@@ -161,11 +164,31 @@ def describe(file: LocalFile) -> control_pb2.PutFile:
     try:
         if stat.S_ISLNK(status.st_mode):
             put.symlink_target = os.readlink(os.fsencode(file.source))
-        else:
+        elif names := _xattr_names(file.source):
             put.xattrs.extend(own_xattrs(file.source))
+            if ACCESS_ACL in names:
+                put.mode = _mode_within_acl(put.mode, os.getxattr(file.source, ACCESS_ACL))
+            if ACCESS_ACL in names or DEFAULT_ACL in names:
+                on_acl(file.source)
     except OSError as error:
         raise Misconfigured(f"cannot read {file.source}: {error.strerror}") from error
     return put
+
+
+def _mode_within_acl(mode: int, acl: bytes) -> int:
+    """A mode that gives no user more than the ACL did. The group bits of a file with an ACL are its mask; without the
+    ACL, a named user counts as one of the group or of the others, and a named group as others.
+
+    `acl` is a version of four bytes, then (tag, permissions, id) for each entry.
+    """
+    mask = mode >> 3 & 0o7
+    for tag, permissions, _ in struct.iter_unpack("<HHI", acl[4:]):
+        denied = 0o7 & ~(permissions & mask)
+        if tag in (ACL_USER, ACL_GROUP_OBJ):
+            mode &= ~(denied << 3)
+        if tag in (ACL_USER, ACL_GROUP):
+            mode &= ~denied
+    return mode
 
 
 def flush_mapped_writes(file: Path) -> None:
@@ -176,12 +199,16 @@ def flush_mapped_writes(file: Path) -> None:
 
 def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
     """The attributes that people and programs give; those of the system mean something on this machine alone."""
+    for name in _xattr_names(source):
+        if name.startswith("user."):
+            yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
+
+
+def _xattr_names(source: Path) -> list[str]:
     try:
-        names = [name for name in os.listxattr(source) if name.startswith("user.")]
+        return os.listxattr(source)
     except OSError:  # a file system without them
-        return
-    for name in names:
-        yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
+        return []
 
 
 def read_small(file: Path) -> bytes:

@@ -85,6 +85,13 @@ class PutResult:
     notes: list[str] = field(default_factory=list)
     left_out: LeftOut = field(default_factory=LeftOut)
     failures: Failures = field(default_factory=Failures)
+    _has_noted_acl: bool = False
+
+    def note_acl(self, source: Path) -> None:
+        """Not in `left_out`, which counts as skipped: the file itself is stored."""
+        if not self._has_noted_acl:
+            self._has_noted_acl = True
+            self.notes.append(f"ACLs are left out, such as that of {source}; users may have less access to the copies")
 
     def add(self, other: PutResult) -> None:
         """Count what another source's put did too; the level is the lowest."""
@@ -362,7 +369,7 @@ class _Put:
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
-        put = describe(file)
+        put = describe(file, self.result.note_acl)
         if not (file.has_content or put.symlink_target):
             return put
         standing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
