@@ -221,3 +221,20 @@ def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
                     with patch.object(joined_tree, "ROWS_PER_LOOK", 1):
                         assert answer(lazy, asked, *arguments) == expected
         assert shown(lazy, store) == shown(eager, store)
+
+
+def test_a_listing_passes_many_removed_names_with_few_queries(tmp_path: Path) -> None:
+    """opendir and rmdir ask for one name."""
+    with closing(TestFederation(tmp_path)) as federation:
+        alice = federation.add("alice")
+        store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+        files = [feed_pb2.Create(parent=1, name=b"%d" % n, inode=n, mode=0o100644) for n in range(100, 400)]
+        creates = [feed_pb2.TreeOperation(id=operation_id(), create=file) for file in files]
+        alice.writer.append_store(store.feed_id, operations=creates)
+        overlay = Overlay(alice.reader.tree)
+        for file in files[:-2]:
+            unlink = feed_pb2.Unlink(parent=1, name=file.name, inode=file.inode)
+            assert not overlay.apply(file.inode, store, feed_pb2.TreeOperation(unlink=unlink), 1)
+        with patch.object(overlay.base, "list", wraps=overlay.base.list) as asked:
+            assert [name for name, _ in overlay.list(located(store, 1), limit=1)] == [b"398"]
+        assert asked.call_count < 10

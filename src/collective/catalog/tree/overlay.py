@@ -36,6 +36,8 @@ from collective.catalog.tree.overrides import (
 from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
 
+MAX_GROWN_PAGE = 256  # a listing reads past removed names in growing pages: one by one, 20,000 take 1.5 s
+
 
 class Overlay:
     """`base` with changes on top. Its `get`, `lookup`, `list`, `content`, `xattrs` raise as the base's do.
@@ -252,13 +254,15 @@ class Overlay:
         """A page of a directory: names above `after` in byte order; fewer than `limit` means the end."""
         names = self.names.get(ino)
         found: list[tuple[bytes, Node]] = []
+        page_size = limit
         while len(found) < limit:
-            page = [] if ino in self.fresh else self.base.list(ino, after, limit)
-            last = page[-1][0] if len(page) >= limit else None
+            page = [] if ino in self.fresh else self.base.list(ino, after, page_size)
+            last = page[-1][0] if len(page) >= page_size else None
             found += self._merged(page, names, after, last, limit)
             if last is None:
                 break
             after = last
+            page_size = max(limit, min(2 * page_size, MAX_GROWN_PAGE))
         return found[:limit]
 
     def _merged(
