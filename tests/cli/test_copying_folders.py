@@ -955,3 +955,8 @@ def test_new_permissions_are_stored_in_an_append_only_datastore(library: Library
         library.run("put", letter, "/vault/letter")
     library.run("get", "/vault/letter", tmp_path / "back")
     assert shape(tmp_path / "back") == shape(letter)
+
+
+def test_an_attribute_with_nul_in_its_name_is_left_out(tmp_path: Path) -> None:
+    assert not get.set_xattrs(tmp_path, {b"user.a\0b": b"", b"user.rating": b"5"})
+    assert os.getxattr(tmp_path, "user.rating") == b"5"

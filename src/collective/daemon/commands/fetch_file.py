@@ -243,6 +243,6 @@ def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> bool:
     for name, value in xattrs.items():
         try:
             os.setxattr(target, name, value)
-        except OSError:  # exFAT has none, and ext4 has room for 4 KiB
+        except (OSError, ValueError):  # exFAT has none, ext4 has room for 4 KiB, and a member may put NUL in a name
             has_all = False
     return has_all
