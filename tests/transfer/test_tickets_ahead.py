@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +16,7 @@ from collective.catalog.permissions import Verdict
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
-from collective.daemon.audit_log import AuditLog, audited
+from collective.daemon.audit_log import AuditLog, audited, read_audit
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import AHEAD_BYTES, VERSIONS_REPORTED, FederationService
@@ -209,6 +210,19 @@ async def test_the_owner_sees_who_opened_what(tmp_path: Path) -> None:
     lines = (tmp_path / "audit.jsonl").read_text().splitlines()
     assert ["files.prepared" in lines[0], "file.opened" in lines[1], len(lines)] == [True, True, 2]
     assert '"path": "/media/2"' in lines[1]
+
+
+@pytest.mark.parametrize("is_repair", [True, False])
+async def test_a_file_that_is_not_here_is_neither_opened_nor_prepared(tmp_path: Path, is_repair: bool) -> None:
+    log = AuditLog(tmp_path, CLOCK)
+    handlers = audited({"OpenVersions": service(may=True).open_versions}, log, ALICE, lambda _, id_: id_.decode())
+    for ids in ([b"gone"], [b"gone", b"1"]):
+        request = control_pb2.OpenVersionsRequest(store_id=STORE, version_ids=ids, opened=ids if is_repair else [])
+        await handlers["OpenVersions"](caller(), request)
+    (line,) = map(json.loads, read_audit(tmp_path))
+    expected = {"event": "file.opened", "path": "1"} if is_repair else {"event": "files.prepared", "files": 1}
+    assert line.items() >= expected.items()
+    assert log.opened_files.total() == int(is_repair)
 
 
 async def test_a_report_after_a_long_outage_is_no_longer_than_coordinators_accept() -> None:

@@ -296,7 +296,11 @@ class _Auditor:
 
     async def open_versions(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionsRequest) -> Any:
         reply = await handler(caller, request)
-        self._note_opened(caller, request.store_id, request.opened, len(request.version_ids))
+        granted = [id_ for id_, one in zip(request.version_ids, reply.versions, strict=True) if one.signed_ticket]
+        if request.opened == request.version_ids:  # a repair or pin, which opens at once whatever it gets
+            self._note_opened(caller, request.store_id, granted, 0)
+        else:
+            self._note_opened(caller, request.store_id, request.opened, len(granted))
         return reply
 
     def _who(self, caller: Caller) -> tuple[str, str]:
