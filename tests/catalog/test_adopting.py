@@ -479,7 +479,7 @@ async def test_an_adopter_asks_for_pages_also_where_the_adoption_is_not_known_ye
     world.remove_alice()
     world.adopt(world.bob)
     asked = AsyncMock(side_effect=NotFound("no such version here for you"))
-    await PageRecovery(world.bob, Mock(fetch_pages=asked)).tick(0)
+    await PageRecovery(world.bob, Mock(fetch_pages=asked, first_pages=AsyncMock(return_value=[]))).tick(0)
     assert {(CAROL, world.old.feed_id, film) for film in world.films} <= {
         call.args[:3] for call in asked.call_args_list
     }
@@ -573,7 +573,8 @@ async def test_the_search_for_an_absent_holders_pages_lets_other_tasks_run(world
     world.remove_alice()
     world.adopt(world.bob)
     asyncio.get_running_loop().call_soon(other := Mock())
-    await PageRecovery(world.bob, Mock(fetch_pages=AsyncMock(side_effect=Unreachable("away")))).tick(0)
+    away = AsyncMock(side_effect=Unreachable("away"))
+    await PageRecovery(world.bob, Mock(fetch_pages=away, first_pages=away)).tick(0)
     assert other.called
 
 

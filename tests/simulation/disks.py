@@ -117,6 +117,11 @@ class Care:
             raise Unreachable(f"{domain} is away")
         return [page for name in names if (page := other.catalog.reader.page(name)) is not None]
 
+    async def first_pages(self, domain: str, store_id: bytes, version_ids: list[bytes]) -> list[bytes]:
+        layouts = [self._life.catalog.reader.layout(store_id, id_) for id_ in version_ids]
+        names = [name for one in layouts for name in (*one.pages, *one.key_pages)]
+        return await self.fetch_pages(domain, store_id, b"", names)
+
     async def repair(self) -> None:
         """Claims are compared with the disk, what is lost is stated and had back."""
         now = self._life.clock.monotonic()

@@ -150,6 +150,12 @@ class Home:
             raise NotFound("no such version here for you")
         return [other.catalog.reader.page(name) or b"" for name in names]
 
+    async def first_pages(self, domain: str, store_id: bytes, version_ids: list[bytes]) -> list[bytes]:
+        other = self.homes.reach(domain)
+        reader = other.catalog.reader
+        layouts = [reader.layout(store_id, id_) for id_ in version_ids if other.serves(self, (store_id, id_))]
+        return [*reader.pages([name for one in layouts for name in (*one.pages, *one.key_pages)]).values()]
+
     def serves(self, caller: Home, version: tuple[bytes, bytes]) -> bool:
         reader = self.catalog.reader
         holders = reader.holders(*version) + reader.partial_holders(*version)

@@ -16,11 +16,19 @@ from transfer.stepped_homes import Home, Homes
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
 from collective.core.errors import Unreachable
+from collective.transfer.api.federation import VERSIONS_PER_CALL
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.wire import feed_pb2
+from collective.wire.control_pb2 import OpenVersionReply, OpenVersionsReply
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
+
+
+async def no_batches(*_: object) -> list[bytes]:
+    """As a holder answers that does not know OpenVersions."""
+    return []
 
 
 @pytest.mark.parametrize("placed", [[ALICE, BOB], [ALICE]], ids=["two copies", "one, and a surplus copy"])
@@ -49,12 +57,14 @@ async def test_lists_come_back_also_of_files_that_were_repaired_once(tmp_path: P
     assert not any(alice.reader.page(name) for name in names)
     assert [*holdings.versions_lost(alice.writer)] == [(store, versions[0])]
 
-    away = Mock(fetch_pages=AsyncMock(side_effect=Unreachable("bob is off")))
+    away = Mock(fetch_pages=AsyncMock(side_effect=Unreachable("bob is off")), first_pages=no_batches)
     await PageRecovery(alice, away).tick(0.0)
     assert away.fetch_pages.await_count == 1, "once a round, however many files wait"
     assert [*holdings.versions_lost(alice.writer)] == [(store, versions[0])]
 
     class Provider:
+        first_pages = no_batches
+
         async def fetch_pages(self, domain: str, _store: bytes, _version: bytes, names: list[bytes]) -> list[bytes]:
             return [page for name in names if domain == BOB and (page := bob.reader.page(name)) is not None]
 
@@ -110,10 +120,37 @@ def test_lists_take_neither_a_round_trip_nor_a_commit_each(tmp_path: Path, monke
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         monkeypatch.setattr(alice.catalog.clock, "monotonic", now := runner.get_loop().time)
         began = now()
-        runner.run(PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages)).tick(0.0))
+        runner.run(PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages, first_pages=no_batches)).tick(0.0))
         assert now() - began < 10 * 0.04
     assert commit.call_count < 20
     assert alice.catalog.database.value("SELECT count(*) FROM pages") == 200
+    homes.federation.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("fault", "batches", "alone"), [(None, 4, 0), ("a wrong page", 4, 4), ("too old", 2, 68), ("late", 2, 68)]
+)
+async def test_lists_come_in_batches_and_the_rest_alone(
+    tmp_path: Path, fault: str | None, batches: int, alone: int
+) -> None:
+    homes, alice = after_a_fire(tmp_path, 34)
+
+    async def call(domain: str, method: object, request: Any, seconds: float) -> OpenVersionsReply | None:
+        assert not request.opened, "for the holder's audit log"
+        assert len(request.version_ids) <= VERSIONS_PER_CALL
+        if fault == "late":
+            raise Unreachable("no answer in time")
+        first, *others = await alice.first_pages(domain, request.store_id, request.version_ids)
+        opened = OpenVersionReply(pages=[b"wrong" if fault else first], key_pages=others)
+        return None if fault == "too old" else OpenVersionsReply(versions=[opened])
+
+    provider: Any = RpcTicketProvider(Mock(call_if_connected=(batch := AsyncMock(side_effect=call))))
+    provider.fetch_pages = AsyncMock(side_effect=alice.fetch_pages)
+    await PageRecovery(alice.catalog, provider).tick(0.0)
+    assert (batch.await_count, provider.fetch_pages.await_count) == (batches, alone)
+    assert alice.catalog.database.value("SELECT count(*) FROM pages") == 2 * 68
+    assert not missing_pages.pages_wanted(alice.catalog.reader)
     homes.federation.close()
 
 

@@ -8,9 +8,13 @@ members. If no member has the list of a version, this home states that version a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
+from typing import NamedTuple
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.holdings import versions_needing_pages
@@ -20,17 +24,28 @@ from collective.chunks import page_name
 from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.layout import VersionLayout
+from collective.core.sizes import KIB, by_size
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.time_slices import by_count
 
 PAGES_PER_CALL = 32
+VERSIONS_PER_BATCH, BATCH_BYTES = 32, 32 * KIB  # holders refuse more versions; half a second at 0.5 Mbit/s
+TICKET_BYTES = 800  # with the manifest: what a batch brings for each version beside its pages
 VERSIONS_PER_SLICE = 64  # some 10 ms
 VERSIONS_PER_PORTION = 1024  # the window of calls begins anew for each
 LISTED_CHUNK_BYTES = 70  # id, size and key
 PAUSE_SECONDS = 30.0  # between two rounds …
 RETRIES_PER_SECOND = 250  # … or longer, which limits the processor time for the versions of an absent holder
-_Wanted = tuple[Version, list[bytes]]  # with the names of its missing pages
+
+
+class _Wanted(NamedTuple):
+    store_id: bytes
+    version_id: bytes
+    names: list[bytes]  # of its missing pages
+
+
+_Batch = tuple[str, bytes, list[_Wanted]]  # of one holder and DataStore
 
 
 @dataclass
@@ -68,8 +83,8 @@ class PageRecovery:
         self._not_before = now + PAUSE_SECONDS
         search = _Search(may_give_up)
         async for versions in self._incomplete_versions():
-            fetch = partial(self._complete, search)
-            await fetch_each(versions, fetch, lambda: self._received_bytes, self.catalog.clock)
+            left = await self._fetch_in_batches(search, versions)
+            await fetch_each(left, partial(self._complete, search), lambda: self._received_bytes, self.catalog.clock)
         self._not_before = now + max(PAUSE_SECONDS, search.missing / RETRIES_PER_SECOND)
         if search.lost:  # its bytes may lie here, and it is not known which they are
             await self.catalog.change(holdings.lose, search.lost)
@@ -91,7 +106,7 @@ class PageRecovery:
                 if names := missing_pages.missing_pages(reader, *version):
                     layout = reader.layout(*version)
                     chunks = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
-                    found.append(((version, names), chunks * LISTED_CHUNK_BYTES))
+                    found.append((_Wanted(*version, names), chunks * LISTED_CHUNK_BYTES))
             if len(found) >= VERSIONS_PER_PORTION:
                 yield found
                 found = []
@@ -99,9 +114,49 @@ class PageRecovery:
                 await asyncio.sleep(0)
         yield found
 
+    async def _fetch_in_batches(
+        self, search: _Search, versions: list[tuple[_Wanted, int]]
+    ) -> list[tuple[_Wanted, int]]:
+        """Returns the versions that still lack pages. Only `fetch` concludes that a holder is absent or a page lost."""
+        arrived, failed = set[bytes](), set[tuple[str, bytes]]()
+
+        async def fetch(batch: _Batch) -> None:
+            holder, store_id, wanted = batch
+            sent: list[bytes] = []
+            if (holder, store_id) not in failed:
+                with suppress(CollectiveError):
+                    sent = await self.provider.first_pages(holder, store_id, [one.version_id for one in wanted])
+            by_name = {page_name(page): page for page in sent}
+            if pages := {name: by_name[name] for one in wanted for name in one.names if name in by_name}:
+                self._received_bytes += sum(map(len, sent)) + len(wanted) * TICKET_BYTES
+                await self._commits.submit(pages)
+                arrived.update(pages)
+            else:
+                failed.add((holder, store_id))
+
+        batches = self._batches(versions, search.absent)
+        await fetch_each(batches, fetch, lambda: self._received_bytes, self.catalog.clock)
+        left = [(wanted, size) for wanted, size in versions if not arrived.issuperset(wanted.names)]
+        search.fetched += len(versions) - len(left)
+        return left
+
+    def _batches(self, versions: list[tuple[_Wanted, int]], absent: set[str]) -> Iterator[tuple[_Batch, int]]:
+        """For the first holder of each version that may answer; with the size of the answer, roughly."""
+        queues = defaultdict[tuple[str, bytes], list[tuple[_Wanted, int]]](list)
+        skipped = {self.catalog.own_domain, *absent}
+        for store_id, (*of_store,) in groupby(versions, lambda one: one[0].store_id):
+            held = self.catalog.reader.placed_holders(store_id, [wanted.version_id for wanted, _ in of_store])
+            for wanted, size_bytes in of_store:
+                if holders := [one for one in held.get(wanted.version_id, ()) if one not in skipped]:
+                    queues[holders[0], store_id].append((wanted, size_bytes + TICKET_BYTES))
+        for (holder, store_id), queue in queues.items():
+            for part in by_size(queue, lambda one: one[1], BATCH_BYTES, VERSIONS_PER_BATCH):
+                if len(part) > 1:
+                    yield (holder, store_id, [wanted for wanted, _ in part]), sum(size for _, size in part)
+
     async def _complete(self, search: _Search, wanted: _Wanted) -> None:
-        version, names = wanted
-        found = [await self.fetch(*version, some, search.absent) for some in by_count(names, PAGES_PER_CALL)]
+        version = wanted.store_id, wanted.version_id
+        found = [await self.fetch(*version, some, search.absent) for some in by_count(wanted.names, PAGES_PER_CALL)]
         search.fetched += found.count(True)
         if False in found and search.may_give_up:
             search.lost.append(version)
