@@ -1183,3 +1183,55 @@ async def test_nobody_waits_long_for_a_host_without_room(world: World, count: in
     world.pledge_bytes = 1 << 30
     await world.rounds(maker, 8)
     assert not maker.full_for(version)
+
+
+async def test_rounds_overlap_again_after_the_list_was_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A `put` commits its first files before the others."""
+    monkeypatch.setattr(sender, "COPIES_PER_CALL", 1)
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    counts, running, at_once, push = [1, 2], set(), [], Node.push
+
+    def put() -> None:
+        put_versions(alice, store_id, counts.pop(0), [ALICE, BOB])
+        world.federation.sync()
+
+    async def slow_push(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        running.add(request.chunk_ids[0])
+        at_once.append(len(running))
+        for _ in range(50):
+            await asyncio.sleep(0)
+        running.remove(request.chunk_ids[0])
+        if counts:
+            put()
+        return await push(self, node, request)
+
+    monkeypatch.setattr(Node, "push", slow_push)
+    put()
+    await world.rounds(world.maker(), 1)
+    assert at_once == [1, 1, 2]
+
+
+async def test_a_refused_copy_waits_once_when_its_round_breaks_off(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each entry would be offered and postponed by itself."""
+    monkeypatch.setattr(sender, "TOGETHER_BYTES", 1)
+    put_versions(world.federation.catalogs["alice"], store_of(world), 2, [ALICE, BOB])
+    maker = world.maker()
+    monkeypatch.setattr(maker, "_offer", AsyncMock(side_effect=cycle([Refused("no"), Unreachable("bob is off")])))
+    await world.rounds(maker, 1)
+    assert len(maker._workers[BOB, True].waiting) == 2
+
+
+async def test_a_full_host_is_not_offered_each_file_of_a_round(world: World) -> None:
+    """Halving would take twice as many offers as there are files."""
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    large = put_versions(alice, store_id, 31, [ALICE, BOB], chunks=[ChunkReference(os.urandom(32), 9000)])
+    (small,) = put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(os.urandom(32), 5000)])
+    world.federation.sync()
+    world.nodes[BOB].free_bytes = 6000
+    await world.rounds(maker := world.maker(), 1)
+    assert alice.reader.holders(store_id, small) == [ALICE, BOB]
+    assert all(maker.full_for(version) == {BOB} for version in large)
+    assert world.calls <= 8

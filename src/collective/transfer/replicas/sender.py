@@ -33,7 +33,7 @@ from collective.core.halving import in_halves
 from collective.core.layout import bytes_beyond
 from collective.core.pacing import TokenBucket
 from collective.core.sizes import MIB, by_size
-from collective.core.tasks import TasksByKey, is_set_within
+from collective.core.tasks import TasksByKey, end_all, is_set_within
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory
@@ -55,7 +55,7 @@ STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that 
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 DEFERRED_AT_MOST = 65_536  # by a worker, in 3 MB; further ones go in the order of the list
-PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each opens a connection, and shows as progress at its end
+PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each costs round trips, and shows as progress at its end
 RENEW_SECONDS = 60.0  # of a ticket's ten spare minutes; the others are for the push that begins just before
 KEEP_ALIVE_SECONDS = 600.0  # between CompleteCopy calls for an unfinished copy; a home may run only briefly each day
 FIRST_BYTES_PER_SECOND = 500_000  # assumed until a push was timed, and after one failed …
@@ -117,7 +117,6 @@ class _Worker:
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
     deferred: deque[int] = field(default_factory=deque)  # numbers of third and further copies, up to `after`
     rounds: TokenBucket = field(default_factory=lambda: TokenBucket(STREAM_SECONDS, BURST_ROUNDS))
-    gate: asyncio.Lock = field(default_factory=asyncio.Lock)  # one at a time takes from the list
 
     @property
     def per_round(self) -> int:
@@ -246,35 +245,51 @@ class ReplicaSender:
                 asked.update(copy.missing.number for copy in copies)
 
     async def _send_list(self, worker: _Worker, *, with_deferred: bool) -> None:
-        rounds = [self._send_rounds(worker, with_deferred) for _ in range(ROUNDS_AT_ONCE if worker.small else 1)]
-        # one that fails cancels no other: what that has taken from the list is not forgotten
-        ends = await asyncio.gather(*rounds, return_exceptions=True)
-        if failure := next((end for end in ends if end is not None), None):
-            raise failure
+        """Keep rounds under way until the list is at its end, or one fails. Raises: Unreachable and others."""
+        rounds: list[asyncio.Task[None]] = []
+        at_once = ROUNDS_AT_ONCE if worker.small else 1
+        try:
+            while True:
+                if len(rounds) < at_once and (begun := await self._begin_round(worker, with_deferred)):
+                    rounds.append(begun)
+                elif not rounds:
+                    return
+                else:
+                    await asyncio.wait(rounds, return_when=asyncio.FIRST_COMPLETED)
+                    for ended in [one for one in rounds if one.done()]:
+                        rounds.remove(ended)
+                        ended.result()
+        except Exception:
+            # one that fails cancels no other: what that has taken from the list is not forgotten
+            await asyncio.gather(*rounds, return_exceptions=True)
+            raise
+        finally:
+            await end_all(rounds)
 
-    async def _send_rounds(self, worker: _Worker, with_deferred: bool) -> None:
-        """One round after the other, until the list is at its end. Raises: Unreachable and others."""
-        while True:
-            async with worker.gate:
-                if worker.small:
-                    await self._gather(worker)
-                after = worker.after
-                found = await asyncio.to_thread(self._next, worker)
-                # the whole list of an absent member would be read before each attempt
-                may_defer = found and worker.after > after and worker.member not in self.reasons
-                if with_deferred and not found:
-                    found = await asyncio.to_thread(self._next_deferred, worker)
-            if not found:
-                return
-            try:
-                copies = self._readable(worker.member, found, partial(self._postpone, worker))
-                for together in _together(self._second_copies(worker, found, copies) if may_defer else copies):
-                    if await self._deliver(worker, together):
-                        worker.silence.reset()
-            except Exception:
-                for missing in found:  # first, when the member answers
+    async def _begin_round(self, worker: _Worker, with_deferred: bool) -> asyncio.Task[None] | None:
+        """None at the end of the list."""
+        if worker.small:
+            await self._gather(worker)
+        after = worker.after
+        found = await asyncio.to_thread(self._next, worker)
+        # the whole list of an absent member would be read before each attempt
+        may_defer = bool(found) and worker.after > after and worker.member not in self.reasons
+        if with_deferred and not found:
+            found = await asyncio.to_thread(self._next_deferred, worker)
+        return asyncio.create_task(self._send_round(worker, found, may_defer)) if found else None
+
+    async def _send_round(self, worker: _Worker, found: Sequence[MissingCopy], may_defer: bool) -> None:
+        try:
+            copies = self._readable(worker.member, found, partial(self._postpone, worker))
+            for together in _together(self._second_copies(worker, found, copies) if may_defer else copies):
+                if await self._deliver(worker, together):
+                    worker.silence.reset()
+        except Exception:
+            postponed = {number for _, number in worker.waiting}
+            for missing in found:  # first, when the member answers
+                if missing.number not in postponed:
                     heapq.heappush(worker.waiting, (self.catalog.clock.monotonic(), missing.number))
-                raise
+            raise
 
     def _second_copies(self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]) -> Iterator[_Copy]:
         """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
@@ -400,15 +415,24 @@ class ReplicaSender:
     async def _deliver(self, worker: _Worker, copies: Sequence[_Copy]) -> bool:
         """Bring versions of one DataStore to a member; whether it took any. Raises: Unreachable (it, or a node).
 
-        When something is wrong with one of many, each half goes by itself.
+        When something is wrong with one of many, each half goes by itself. Once the member's storage is too full for a
+        single copy, only smaller parts are offered.
         """
+        full, full_bytes = Full(""), math.inf
 
         async def send(part: Sequence[_Copy]) -> dict[bytes, str] | CollectiveError:
+            nonlocal full, full_bytes
+            if (size_bytes := sum(copy.lacking_bytes for copy in part)) >= full_bytes:
+                return full
             try:
                 return await self._send(worker, part)
             except Unreachable:
                 raise
             except CollectiveError as error:
+                # not after a push, nor for the pledge: a copy whose chunks are there already passes both
+                is_refused_offer = worker.member in self._refused_at and PLEDGE_FULL not in error.message
+                if isinstance(error, Full) and len(part) == 1 and is_refused_offer:
+                    full, full_bytes = error.bare(), size_bytes
                 return error.bare()
 
         return any([self._note_outcome(worker, part, answer) async for part, answer in in_halves(copies, send)])
