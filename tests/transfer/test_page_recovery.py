@@ -15,7 +15,7 @@ from transfer.stepped_homes import Home, Homes
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
-from collective.core.errors import Unreachable
+from collective.core.errors import Refused, Unreachable
 from collective.transfer.api.federation import VERSIONS_PER_CALL
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -28,7 +28,7 @@ ALICE, BOB = "alice.media.collective", "bob.media.collective"
 
 async def no_batches(*_: object) -> list[bytes]:
     """As a holder answers that does not know OpenVersions."""
-    return []
+    raise Refused("unknown method")
 
 
 @pytest.mark.parametrize("placed", [[ALICE, BOB], [ALICE]], ids=["two copies", "one, and a surplus copy"])
@@ -128,24 +128,22 @@ def test_lists_take_neither_a_round_trip_nor_a_commit_each(tmp_path: Path, monke
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("fault", "batches", "alone"), [(None, 4, 0), ("a wrong page", 4, 4), ("too old", 2, 68), ("late", 2, 68)]
-)
+@pytest.mark.parametrize(("fault", "batches", "alone"), [(None, 4, 0), ("a wrong page", 4, 4), ("late", 2, 68)])
 async def test_lists_come_in_batches_and_the_rest_alone(
     tmp_path: Path, fault: str | None, batches: int, alone: int
 ) -> None:
     homes, alice = after_a_fire(tmp_path, 34)
 
-    async def call(domain: str, method: object, request: Any, seconds: float) -> OpenVersionsReply | None:
+    async def call(domain: str, method: object, request: Any, seconds: float) -> OpenVersionsReply:
         assert not request.opened, "for the holder's audit log"
         assert len(request.version_ids) <= VERSIONS_PER_CALL
         if fault == "late":
             raise Unreachable("no answer in time")
         first, *others = await alice.first_pages(domain, request.store_id, request.version_ids)
         opened = OpenVersionReply(pages=[b"wrong" if fault else first], key_pages=others)
-        return None if fault == "too old" else OpenVersionsReply(versions=[opened])
+        return OpenVersionsReply(versions=[opened])
 
-    provider: Any = RpcTicketProvider(Mock(call_if_connected=(batch := AsyncMock(side_effect=call))))
+    provider: Any = RpcTicketProvider(Mock(call=(batch := AsyncMock(side_effect=call))))
     provider.fetch_pages = AsyncMock(side_effect=alice.fetch_pages)
     await PageRecovery(alice.catalog, provider).tick(0.0)
     assert (batch.await_count, provider.fetch_pages.await_count) == (batches, alone)

@@ -180,11 +180,13 @@ class RpcTicketProvider:
         return list(reply.pages)
 
     async def first_pages(self, holder_domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> list[bytes]:
-        """The pages that come with the tickets of up to 32 versions, unverified. None come from a holder that is not
-        connected, or too old for the call. Raises: Unreachable, NotFound, Refused."""
+        """The pages that come with the tickets of up to 32 versions, unverified.
+
+        Raises: CollectiveError, also when the holder is too old for the call.
+        """
         request = control_pb2.OpenVersionsRequest(store_id=store_id, version_ids=version_ids)
-        reply = await self._coordinators.call_if_connected(holder_domain, OPEN_VERSIONS, request, TIMEOUT_SECONDS)
-        return [page for one in reply.versions for page in (*one.pages, *one.key_pages)] if reply else []
+        reply = await self._coordinators.call(holder_domain, OPEN_VERSIONS, request, TIMEOUT_SECONDS)
+        return [page for one in reply.versions for page in (*one.pages, *one.key_pages)]
 
     async def read_segments(
         self, holder_domain: str, request: control_pb2.ReadSegmentsRequest, into: memoryview

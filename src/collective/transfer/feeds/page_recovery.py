@@ -118,12 +118,12 @@ class PageRecovery:
         self, search: _Search, versions: list[tuple[_Wanted, int]]
     ) -> list[tuple[_Wanted, int]]:
         """Returns the versions that still lack pages. Only `fetch` concludes that a holder is absent or a page lost."""
-        arrived, failed = set[bytes](), set[tuple[str, bytes]]()
+        arrived, failed = set[bytes](), set[str]()
 
         async def fetch(batch: _Batch) -> None:
             holder, store_id, wanted = batch
             sent: list[bytes] = []
-            if (holder, store_id) not in failed:
+            if holder not in failed:
                 with suppress(CollectiveError):
                     sent = await self.provider.first_pages(holder, store_id, [one.version_id for one in wanted])
             by_name = {page_name(page): page for page in sent}
@@ -132,7 +132,7 @@ class PageRecovery:
                 await self._commits.submit(pages)
                 arrived.update(pages)
             else:
-                failed.add((holder, store_id))
+                failed.add(holder)
 
         batches = self._batches(versions, search.absent)
         await fetch_each(batches, fetch, lambda: self._received_bytes, self.catalog.clock)
