@@ -387,10 +387,11 @@ async def test_the_ballast_holds_the_settlement_of_many_small_writes(place: Plac
 
 
 def fill_disk_but_for_ballast(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = Segment.write_at
+    write, ballast = Segment.write_at, journal.folder / BALLAST
+    before_bytes = ballast.stat().st_size
 
-    def full(segment: Segment, position: int, parts: object) -> int:
-        if (journal.folder / BALLAST).exists():
+    def full(segment: Segment, position: int, parts: list[bytes]) -> int:
+        if sum(map(len, parts)) > before_bytes - ballast.stat().st_size:
             raise Full("the disk is full")
         return write(segment, position, parts)
 
@@ -413,6 +414,18 @@ async def test_on_a_full_disk_the_ballast_makes_room_for_a_settlement(
     assert journal_numbers(place.path) == before[-1:]
     again = await place.open(path=place.copy("killed"))
     assert [record.seq for record in again.recovered] == [kept]
+
+
+async def test_a_sync_that_frees_nothing_leaves_ballast_for_the_next(place: Place) -> None:
+    """The program that filled the disk takes what the first sync leaves free."""
+    journal = await place.open(settings=JournalSettings(segment_bytes=MIB, reserve_bytes=0, reserve_share=0.0))
+    seqs = [await journal.append_write(INO, 0, bytes(KIB), 1) for _ in range(1200)]
+    for part in seqs[-1:], seqs[:-1]:
+        with pytest.MonkeyPatch.context() as patches:
+            fill_disk_but_for_ballast(journal, patches)
+            journal.settle(part)
+            await journal.sync()
+    assert journal.size_bytes < MIB
 
 
 async def test_on_a_full_disk_the_ballast_makes_room_for_a_flag(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

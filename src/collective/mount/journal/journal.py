@@ -228,11 +228,7 @@ class Journal:
         Raises: Unreachable when the disk failed. The journal then accepts nothing more until `repair`, since what the
         kernel dropped cannot be known (Rebello et al., "Can applications recover from fsync failures?", 2020).
         """
-        try:
-            self.write_held()
-        except Full:
-            self.space.release_ballast()  # without a sync nothing is sent, and no segment is deleted
-            self.write_held()
+        self.space.write_using_ballast(self.write_held)  # without a sync nothing is sent, and no segment is deleted
         for segment in await self._sync.run(self._segments):
             self.space.shrunk(segment.end)
             self.space.allocate_ballast(len(self._live))

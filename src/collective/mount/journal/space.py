@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from collective.core.sizes import GIB, MIB
+from collective.core.errors import Full
+from collective.core.sizes import GIB, KIB, MIB
 
 CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two looks at the free disk
 
@@ -15,6 +17,7 @@ LEAST_SEGMENT_BYTES = MIB
 SEGMENTS = 8  # that a full journal has at least
 BALLAST = "ballast"  # a file beside the segments
 MOST_BALLAST_BYTES = 4 * MIB  # the settlement of 500,000 records
+BLOCK_BYTES = 4 * KIB  # file systems free no less
 SETTLEMENT_BYTES, LEAST_RECORD_BYTES = 8, 48  # of one record
 
 
@@ -69,6 +72,28 @@ class JournalRoom:
                     os.posix_fallocate(ballast.fileno(), size, wanted - size)
                 except OSError:
                     ballast.truncate(size)  # the attempt may have taken the disk's last blocks
+
+    def write_using_ballast(self, write: Callable[[], None]) -> None:
+        """Repeat a write that finds the disk full, freeing little more ballast than it needs: the program that filled
+        the disk would take the rest, which later settlements need. Raises: as `write`."""
+        step_bytes = BLOCK_BYTES
+        while True:
+            try:
+                return write()
+            except Full:
+                if not self._shrink_ballast(step_bytes):
+                    raise
+            step_bytes *= 2
+
+    def _shrink_ballast(self, by_bytes: int) -> bool:
+        with suppress(OSError):
+            if size_bytes := (self._folder / BALLAST).stat().st_size:
+                try:
+                    os.truncate(self._folder / BALLAST, max(0, size_bytes - by_bytes) // BLOCK_BYTES * BLOCK_BYTES)
+                except OSError:  # a copy-on-write file system may need space for that
+                    (self._folder / BALLAST).unlink()
+                return True
+        return False
 
     def release_ballast(self) -> None:
         with suppress(OSError):
