@@ -32,6 +32,7 @@ from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.tasks import run_all
 from collective.mount import writer
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange
+from collective.mount.journal.space import JournalRoom
 from collective.mount.writeback import send_queue
 from collective.transfer.writes import outbox_sender
 from collective.transfer.writes.name_reservations import RESERVED_SECONDS
@@ -338,6 +339,31 @@ def test_a_compare_and_set_on_a_full_disk_is_journalled_before_what_builds_on_it
             shutil.copytree(tmp_path / "journals", tmp_path / "killed")
         async with homes.bob.mounted(tmp_path / "killed") as mount:
             assert mount.files.lookup(top(mount), b"renamed").ino == made.ino
+
+    play(tmp_path, story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("what_is_full", ["disk", "journal"])
+def test_a_compare_and_set_needs_no_room(tmp_path: Path, what_is_full: str) -> None:
+    """`mv` renames with this flag."""
+    full = {
+        "disk": patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")),
+        "journal": patch.multiple(JournalRoom, far_over=True, fits=lambda *_: False),
+    }
+
+    async def story(homes: Homes) -> None:
+        homes.away_until["reservations"] = homes.away_until["feed"] = math.inf
+        homes.bob.sender._note_done = AsyncMock()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            made = await mount.files.make(top(mount), b"a", folder())
+            with full[what_is_full]:
+                for old, new in (b"a", b"b"), (b"b", b"c"):
+                    await mount.files.rename((top(mount), old), (top(mount), new), RENAME_NO_REPLACE)
+            await mount.files.rename((top(mount), b"c"), (top(mount), b"d"), 0)
+            shutil.copytree(tmp_path / "journals", tmp_path / "killed")
+        async with homes.bob.mounted(tmp_path / "killed") as mount:
+            assert mount.files.lookup(top(mount), b"d").ino == made.ino
 
     play(tmp_path, story)
 

@@ -89,7 +89,7 @@ class Commits:
                 try:
                     if exclusive and await self._record_reserved(store, planned, plan):
                         return planned[0]
-                    await self._write_back.journal.prepare_committed()
+                    self._write_back.journal.prepare_hold()
                     await self._write_back.before(store.feed_id, planned[0], of_directory=planned[1])
                     in_doubt = True
                     return await self._compare_and_set(store, *planned)

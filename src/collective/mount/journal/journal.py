@@ -164,11 +164,11 @@ class Journal:
         """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
 
-    async def prepare_committed(self) -> None:
-        """Before an operation is committed past the journal, for `hold_committed`. Raises: Full, Unreachable."""
-        await self.room(0)
+    def prepare_hold(self, size_bytes: int = 0) -> None:
+        """Make sure that one more record can be held, as `hold_committed` requires. Raises: Full, Unreachable."""
         self._prepare()
-        self.write_held()
+        if len(self._held) >= HELD_RECORDS or size_bytes > HELD_PAYLOAD_BYTES:
+            self.write_held()
 
     def hold_committed(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> int:
         """An operation that its owner has committed; its seq. No later record is written without it. Never fails."""
@@ -384,9 +384,7 @@ class Journal:
         self._unrecorded.clear()
 
     def _hold(self, kind: Kind, flags: int, payload: bytes) -> int:
-        self._prepare()
-        if len(self._held) >= HELD_RECORDS or len(payload) > HELD_PAYLOAD_BYTES:
-            self.write_held()
+        self.prepare_hold(len(payload))
         return self._add_held(kind, flags, payload)
 
     def _add_held(self, kind: Kind, flags: int, payload: bytes) -> int:
