@@ -187,10 +187,12 @@ async def test_only_readers_get_any_and_not_too_many() -> None:
 
 async def test_films_are_as_many_as_their_lists_of_chunks_allow() -> None:
     request = control_pb2.OpenVersionsRequest(store_id=STORE, version_ids=[b"%d" % number for number in range(32)])
-    reply = await service(may=True, pages=2).open_versions(caller(), request)
+    reply = await service(may=True, pages=3).open_versions(caller(), request)
     given = [each for each in reply.versions if each.signed_ticket]
     assert 1 < len(given) < 16
     assert reply.ByteSize() < 2 * AHEAD_BYTES
+    covered = {name for each in given for name in each.signed_ticket.removeprefix(b"for ").split(b" and ")}
+    assert covered == {each.layout.layout_hash for each in given}, "the audit log has only these"
 
 
 async def test_the_owner_sees_who_opened_what(tmp_path: Path) -> None:

@@ -74,7 +74,8 @@ class FederationService:
         """A read ticket for one version that this member holds, for a caller who may READ its DataStore."""
         identity = caller.peer
         layout = self._readable_layout(identity, request.store_id, request.version_id)
-        reply = self._opened(identity, layout, {} if request.with_pages else None)
+        reply = self._opened(layout, {} if request.with_pages else None)
+        self._grant(identity, reply)
         reply.nodes.extend(self._locations())
         if identity.member_domain == self.catalog.reader.store(request.store_id).owner:
             others = (
@@ -102,16 +103,21 @@ class FederationService:
         for part in by_count(request.version_ids, VERSIONS_AT_ONCE):
             held = [layouts[id_] for id_ in part if id_ in layouts] if size_bytes < AHEAD_BYTES else []
             pages = self._first_pages(held)
-            names = [layout.layout_hash for layout in held]
-            ticket = self.tickets.read(identity.member_domain, *names) if names and reads_many else None
+            sharing: list[control_pb2.OpenVersionReply] = []
             for version_id in part:
                 opened = reply.versions.add()
                 if size_bytes < AHEAD_BYTES:
                     whole = layouts.get(version_id)
                     with suppress(NotFound):
                         layout = whole or self._layout_held(request.store_id, version_id)
-                        opened.CopyFrom(self._opened(identity, layout, pages, ticket if whole else None))
+                        opened.CopyFrom(self._opened(layout, pages))
+                        if whole and reads_many:
+                            sharing.append(opened)
+                        else:
+                            self._grant(identity, opened)
                 size_bytes += opened.ByteSize()
+            if sharing:
+                self._grant(identity, *sharing)
             await asyncio.sleep(0)
         given = await self._locate(reply.versions)
         if request.with_beginnings and caller.attached is not None:
@@ -120,17 +126,16 @@ class FederationService:
                 caller.attached.append(encrypted)
         return reply
 
-    def _opened(
-        self,
-        identity: PeerIdentity,
-        layout: feed_pb2.Layout,
-        pages: Mapping[bytes, bytes] | None = None,
-        ticket: tuple[bytes, int] | None = None,
-    ) -> control_pb2.OpenVersionReply:
-        """An answer with this ticket or one of its own, and with the first pages if some are given; those that are not
-        among them are looked up."""
-        signed, expires = ticket or self.tickets.read(identity.member_domain, layout.layout_hash)
-        reply = control_pb2.OpenVersionReply(layout=layout, signed_ticket=signed, expires_milliseconds=expires)
+    def _grant(self, identity: PeerIdentity, *replies: control_pb2.OpenVersionReply) -> None:
+        """Give the answers one ticket, for their versions alone: the audit log goes by the answers."""
+        ticket = self.tickets.read(identity.member_domain, *(reply.layout.layout_hash for reply in replies))
+        for reply in replies:
+            reply.signed_ticket, reply.expires_milliseconds = ticket
+
+    def _opened(self, layout: feed_pb2.Layout, pages: Mapping[bytes, bytes] | None) -> control_pb2.OpenVersionReply:
+        """An answer without a ticket. It has the first pages unless `pages` is None; those that are not among them are
+        looked up."""
+        reply = control_pb2.OpenVersionReply(layout=layout)
         if pages is not None:
             for names, found in ((layout.pages, reply.pages), (layout.key_pages, reply.key_pages)):
                 found.extend(pages.get(name) or self._page(name) for name in names[:INLINE_PAGES])
