@@ -121,7 +121,8 @@ async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool
         await counted["OpenVersions"](Caller(None), request)
 
     log = AuditLog(tmp_path, ManualClock())
-    counted = audited({"OpenVersion": answer, "OpenVersions": answer}, log, ALICE, lambda *_: "")
+    answer_many = AsyncMock(return_value=control_pb2.OpenVersionsReply())
+    counted = audited({"OpenVersion": answer, "OpenVersions": answer_many}, log, ALICE, lambda *_: "")
     connection = SimpleNamespace(round_trip_seconds=1.0, answers=lambda number: True)
     coordinators = SimpleNamespace(call=call, connections=SimpleNamespace(opened=lambda address: connection))
     provider = RpcTicketProvider(coordinators, with_beginnings=is_mount)
