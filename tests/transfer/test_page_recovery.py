@@ -17,7 +17,7 @@ from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
 from collective.core.errors import Refused, Unreachable
 from collective.transfer.api.federation import VERSIONS_PER_CALL
-from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.content.ticket_client import TIMEOUT_SECONDS, RpcTicketProvider
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.wire import feed_pb2
@@ -148,6 +148,38 @@ async def test_lists_come_in_batches_and_the_rest_alone(
     await PageRecovery(alice.catalog, provider).tick(0.0)
     assert (batch.await_count, provider.fetch_pages.await_count) == (batches, alone)
     assert alice.catalog.database.value("SELECT count(*) FROM pages") == 2 * 68
+    assert not missing_pages.pages_wanted(alice.catalog.reader)
+    homes.federation.close()
+
+
+@pytest.mark.long
+def test_lists_arrive_over_a_line_that_is_too_thin_for_a_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At 32 kbit/s the late answer to a batch also makes the next call late."""
+    homes, alice = after_a_fire(tmp_path, 32)
+    busy_until = 0.0
+
+    async def carry(size_bytes: int) -> None:
+        nonlocal busy_until
+        busy_until = max(busy_until, now()) + size_bytes / 4000
+        seconds = busy_until - now() + 0.04
+        await asyncio.sleep(min(seconds, TIMEOUT_SECONDS))
+        if seconds > TIMEOUT_SECONDS:
+            raise Unreachable("no answer in time")
+
+    async def fetch_pages(*asked: Any) -> list[bytes]:
+        await carry(200)
+        return await alice.fetch_pages(*asked)
+
+    async def first_pages(*asked: Any) -> list[bytes]:
+        await carry(900 * len(asked[-1]))
+        return await alice.first_pages(*asked)
+
+    recovery = PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages, first_pages=first_pages))
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        monkeypatch.setattr(alice.catalog.clock, "monotonic", now := runner.get_loop().time)
+        for _ in range(2):
+            runner.run(recovery.tick(now()))
+            runner.run(asyncio.sleep(60))
     assert not missing_pages.pages_wanted(alice.catalog.reader)
     homes.federation.close()
 

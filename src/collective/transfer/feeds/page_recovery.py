@@ -32,6 +32,7 @@ from collective.transfer.time_slices import by_count
 PAGES_PER_CALL = 32
 VERSIONS_PER_BATCH, BATCH_BYTES = 32, 32 * KIB  # holders refuse more versions; half a second at 0.5 Mbit/s
 TICKET_BYTES = 800  # with the manifest: what a batch brings for each version beside its pages
+SLOW_SECONDS, UNBATCHED_SECONDS = 2.0, 600.0  # after so slow a batch: on a thin line its tickets make other calls late
 VERSIONS_PER_SLICE = 64  # some 10 ms
 VERSIONS_PER_PORTION = 1024  # the window of calls begins anew for each
 LISTED_CHUNK_BYTES = 70  # id, size and key
@@ -67,6 +68,7 @@ class PageRecovery:
     provider: RpcTicketProvider
     _not_before: float = 0.0
     _received_bytes: int = 0
+    _unbatched_until: dict[str, float] = field(default_factory=dict)  # by holder, in monotonic seconds
 
     def __post_init__(self) -> None:
         self._commits = Batcher[dict[bytes, bytes], None](
@@ -119,13 +121,17 @@ class PageRecovery:
     ) -> list[tuple[_Wanted, int]]:
         """Returns the versions that still lack pages. Only `fetch` concludes that a holder is absent or a page lost."""
         arrived, failed = set[bytes](), set[str]()
+        now = self.catalog.clock.monotonic
 
         async def fetch(batch: _Batch) -> None:
             holder, store_id, wanted = batch
             sent: list[bytes] = []
-            if holder not in failed:
+            began = now()
+            if holder not in failed and began >= self._unbatched_until.get(holder, began):
                 with suppress(CollectiveError):
                     sent = await self.provider.first_pages(holder, store_id, [one.version_id for one in wanted])
+                if now() - began > SLOW_SECONDS:
+                    self._unbatched_until[holder] = now() + UNBATCHED_SECONDS
             by_name = {page_name(page): page for page in sent}
             if pages := {name: by_name[name] for one in wanted for name in one.names if name in by_name}:
                 self._received_bytes += sum(map(len, sent)) + len(wanted) * TICKET_BYTES
