@@ -713,3 +713,23 @@ def test_a_queued_move_does_not_hide_the_size_of_a_later_content(away: Away) -> 
     away.federation.sync()
     tree = away.bob.reader.tree
     assert tree.resolve(b"/media/film").size_bytes == len(away.read(b"/media/film")) == len(b"longer film")
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_a_put_with_only_a_new_mode_survives_a_change_that_its_home_had_missed(away: Away, is_removed: bool) -> None:
+    path = b"/media/letter"
+    put(away.alice, path, b"first")
+    away.federation.sync()
+    if is_removed:
+        commit_path(away.alice, operation_id(), control_pb2.RemovePath(path=path), "")
+    else:
+        put(away.alice, path, b"second")
+    stale, content = away.bob.reader.tree.resolve(path), feed_pb2.Content(size_bytes=5, inline=b"first")
+    away.ask(
+        control_pb2.PutFile(
+            path=path, mode=0o600, content=content, mtime_nanoseconds=stale.mtime_ns, expected_inode=stale.number
+        )
+    )
+    away.deliver()
+    kept = [away.read(name, away.alice.reader) for name in tree_of(away.alice) if b"conflict bob" in name]
+    assert kept == [b"first"]

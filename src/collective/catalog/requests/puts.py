@@ -70,9 +70,16 @@ def plan_put(
         _create(plan, parent, name, kind, request)
     else:
         _set_attributes(plan, standing, request)
-        if not _has_content_and_time(plan, standing, kind, request):
+        if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
             plan.set_content(standing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
+
+
+def _may_be_stale(plan: Planner) -> bool:
+    """Whether a file may be replaced or removed already, unknown to this home. Only a change of content is then kept as
+    a conflict copy. An append-only DataStore would refuse that change."""
+    store, writer = plan.store, plan.writer
+    return not store.limits.append_only and (store.owner != writer.own_domain or writer.is_unverified(store.feed_id))
 
 
 def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile) -> None:
