@@ -941,6 +941,17 @@ def test_a_copy_allows_no_more_than_the_acl_of_its_source(library: Library, tmp_
     assert stat.S_IMODE(back.stat().st_mode) == 0o750
 
 
+def test_a_file_whose_acl_cannot_be_read_is_stored_as_private(
+    library: Library, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (letter := tmp_path / "letter").touch()
+    set_acl(letter, "u::6,u:7:0,g::4,m::4,o::4")
+    monkeypatch.setattr(os, "getxattr", Mock(side_effect=OSError(errno.EOPNOTSUPP, "")))
+    assert "ACLs are left out" in library.run("put", letter, "/media/letter").stderr
+    library.run("get", "/media/letter", back := tmp_path / "back")
+    assert stat.S_IMODE(back.stat().st_mode) == 0o600
+
+
 def test_a_default_acl_is_noted(library: Library, tmp_path: Path) -> None:
     (source := tmp_path / "source").mkdir()
     set_acl(source, "u::7,g::0,o::0", "default")

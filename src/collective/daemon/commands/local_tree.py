@@ -5,6 +5,7 @@ The folders in which the library itself lies are left out: the home with its key
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import struct
@@ -167,7 +168,7 @@ def describe(file: LocalFile, on_acl: Callable[[Path], None]) -> control_pb2.Put
         elif names := _xattr_names(file.source):
             put.xattrs.extend(own_xattrs(file.source))
             if ACCESS_ACL in names:
-                put.mode = _mode_within_acl(put.mode, os.getxattr(file.source, ACCESS_ACL))
+                put.mode = _mode_within_acl(put.mode, file.source)
             if ACCESS_ACL in names or DEFAULT_ACL in names:
                 on_acl(file.source)
     except OSError as error:
@@ -175,12 +176,18 @@ def describe(file: LocalFile, on_acl: Callable[[Path], None]) -> control_pb2.Put
     return put
 
 
-def _mode_within_acl(mode: int, acl: bytes) -> int:
+def _mode_within_acl(mode: int, source: Path) -> int:
     """A mode that gives no user more than the ACL did. The group bits of a file with an ACL are its mask; without the
     ACL, a named user counts as one of the group or of the others, and a named group as others.
 
-    `acl` is a version of four bytes, then (tag, permissions, id) for each entry.
+    An ACL is a version of four bytes, then (tag, permissions, id) for each entry. Raises: OSError.
     """
+    try:
+        acl = os.getxattr(source, ACCESS_ACL)
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        return mode & ~0o077  # FUSE in a user namespace lists an ACL and does not show it: it may deny any user
     mask = mode >> 3 & 0o7
     for tag, permissions, _ in struct.iter_unpack("<HHI", acl[4:]):
         denied = 0o7 & ~(permissions & mask)
