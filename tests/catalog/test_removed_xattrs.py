@@ -1,10 +1,15 @@
 """Removed files and folders come back with their extended attributes."""
 
+import stat
+import tracemalloc
+
 import pytest
 from support.catalogs import commit_path, operation_id, plan_path, put
 
 from collective.catalog import datastores
 from collective.catalog.queries.past_tree import PastTree, last_xattrs
+from collective.catalog.requests.removed import list_removed
+from collective.catalog.retention.release import would_end
 from collective.wire import control_pb2, feed_pb2
 
 FOLDER, FILE = b"/photos/trip", b"/photos/trip/one.jpg"
@@ -68,3 +73,24 @@ def test_the_smallest_are_kept_as_they_were_last(alice, in_one_entry):
     for operations in [[*changes, unlink]] if in_one_entry else [changes, [unlink]]:
         append(alice, file, operations)
     assert last_xattrs(alice.reader, file.ino) == fitting
+
+
+def test_counting_the_trash_does_not_hold_them_in_memory(alice):
+    top, operations = alice.reader.tree.resolve(FOLDER), []
+    for number in range(10**6, 10**6 + 100):
+        name, mode = b"%d" % number, stat.S_IFDIR if number % 2 else stat.S_IFREG
+        operations += [
+            feed_pb2.TreeOperation(create={"parent": top.number, "name": name, "inode": number, "mode": mode}),
+            feed_pb2.TreeOperation(set_xattr={"inode": number, "name": b"user.id", "value": name.ljust(4000)}),
+        ]
+    append(alice, top, operations)
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=FOLDER, recursive=True), "")
+    tracemalloc.start()
+    try:
+        (listed,) = list_removed(alice.writer, FOLDER, "")
+        emptied = would_end(alice.writer, alice.reader.store(top.store_id), None, removed_only=True)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert listed.files == emptied.contents == 51
+    assert peak_bytes < 200_000

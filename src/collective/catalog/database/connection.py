@@ -32,6 +32,7 @@ from collective.catalog.database.wal_index import create_wal_index
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
+from collective.wire import feed_pb2
 
 BUSY_MILLISECONDS = 10_000
 WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, and each commit empties theirs
@@ -310,13 +311,20 @@ def _batches(items: Iterator[Any]) -> Iterator[list[Any]]:
         items = iter(batch)
 
 
+def _connect(file: Path | str, *, uri: bool = False) -> sqlite3.Connection:
+    """Its queries may call `removed_mode(history.content)`: the mode of a removed inode, else 0."""
+    connection = sqlite3.connect(file, uri=uri, isolation_level=None, check_same_thread=False)
+    connection.create_function("removed_mode", 1, lambda raw: feed_pb2.Content.FromString(raw or b"").removed.mode)
+    return connection
+
+
 def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connection:
     """The one connection that changes the file; made and migrated when needed, reported to `observer`.
 
     Raises: Misconfigured, Full, Unreachable (another program locks it).
     """
     try:
-        connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        connection = _connect(path)
         path.chmod(0o600)
         create_wal_index(path)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
@@ -346,8 +354,7 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
     """A connection that cannot write. Raises: Misconfigured."""
     try:
         # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
-        uri = f"{path.absolute().as_uri()}?mode=rw"
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+        connection = _connect(f"{path.absolute().as_uri()}?mode=rw", uri=True)
         create_wal_index(path)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute("PRAGMA query_only = ON")

@@ -30,7 +30,7 @@ from collective.catalog.requests.planner import (
     shown_path,
 )
 from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names, removed_links
-from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder, was_file
+from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
@@ -145,15 +145,15 @@ def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
 
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:
     """(files, plain bytes) that went with an inode, itself included."""
-    groups = writer.database.rows(
+    ((files, size_bytes),) = writer.database.rows(
         "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM gone g JOIN below ON g.parent = n"
-        f" WHERE g.store = ?1) SELECT {COUNTED_BY}, count(*), sum(h.size_bytes) FROM below JOIN gone g"
-        f" ON g.store = ?1 AND g.inode = n {_KEPT} GROUP BY 1",
+        f" WHERE g.store = ?1) SELECT {COUNT_FILES}, sum(h.size_bytes) FROM below JOIN gone g"
+        f" ON g.store = ?1 AND g.inode = n {_KEPT}",
         store.store_number,
         store.feed_id,
         number,
     )
-    return count_files(groups)
+    return files, size_bytes or 0
 
 
 # ---------------------------------------------------------------- bringing back

@@ -24,9 +24,8 @@ from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import (
     CHANGES_PER_SEQ,
-    COUNTED_BY,
+    COUNT_FILES,
     ENDED_UP_TO,
-    count_files,
     is_removed_folder,
     was_file,
 )
@@ -166,18 +165,18 @@ def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:
     """What giving up all earlier contents of these inodes (None: of all) would bring; about, where copies share one."""
-    groups = writer.database.rows(
-        f"SELECT {COUNTED_BY}, count(*), sum(CASE WHEN h.version_id IS NOT NULL"
+    ((files, size_bytes),) = writer.database.rows(
+        f"SELECT {COUNT_FILES}, sum(CASE WHEN h.version_id IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
         " AND NOT EXISTS (SELECT 1 FROM history o WHERE o.version_id = h.version_id AND o.store = ?1"
         " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END)"
         " FROM history h WHERE h.store = ?1 AND (?2 IS NULL OR h.inode IN (SELECT value FROM json_each(?2)))"
-        f" AND (NOT ?3 OR {_IN_TRASH}) GROUP BY 1",
+        f" AND (NOT ?3 OR {_IN_TRASH})",
         store.store_number,
         json.dumps(inodes) if inodes is not None else None,
         removed_only,
     )
-    return GivenUp(*count_files(groups))
+    return GivenUp(files, size_bytes or 0)
 
 
 # ---------------------------------------------------------------- giving up

@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import stat
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import fields
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
-from typing import Any
 
 from collective.catalog.database.connection import Database
 from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow, apply_operation, bounded
@@ -25,8 +24,8 @@ from collective.wire import feed_pb2
 CHANGES_PER_SEQ = 1024
 KEPT_XATTR_BYTES = 4096  # of a removed inode: all that ext4 stores. No quota counts them
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
-# Groups rows `h` of `history` for `count_files`; a row with bytes is no folder's.
-COUNTED_BY = "CASE WHEN NOT h.size_bytes THEN h.content END"
+# Counts rows `h` of `history` without folders; a row with bytes is no folder's, and is not decoded.
+COUNT_FILES = "count(*) FILTER (WHERE h.size_bytes OR (removed_mode(h.content) & 61440) <> 16384)"
 # Rows of `history` of a tree (?1) and inode (?2) that ended by a change (?3). They began before it, which bounds the
 # search in the primary key; + keeps SQLite from reading what ended in all other files.
 ENDED_UP_TO = "store = ?1 AND inode = ?2 AND change <= ?3 AND +replaced_change <= ?3"
@@ -40,12 +39,6 @@ def is_removed_folder(content: bytes | None) -> bool:
 def was_file(content: bytes | None) -> bool:
     """Whether a `history.content` is of no folder and no link."""
     return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
-
-
-def count_files(groups: Sequence[tuple[Any, ...]]) -> tuple[int, int]:
-    """(files, bytes) of groups (`COUNTED_BY`, rows, bytes), without folders."""
-    files = sum(rows for content, rows, _ in groups if not is_removed_folder(content))
-    return files, sum(size_bytes or 0 for _, _, size_bytes in groups)
 
 
 def make_root(database: Database, store: int, time_ns: int) -> None:
