@@ -97,7 +97,7 @@ async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: P
 def test_a_spent_quota_does_not_refuse_the_question_that_move_asks_after_its_commit() -> None:
     catalog, standing = Mock(), Mock(size_bytes=10_000)
     catalog.writer.earlier_by_member.quota_left.return_value = QuotaLeft(0, 10_000, "spent", is_spent=True)
-    check = partial(PathChangeService(catalog, Mock(), Mock(), Mock(), Mock())._check_quota, Mock(), standing)
+    check = partial(PathChangeService(catalog, Mock(), Mock(), Mock(), Mock(), Mock())._check_quota, Mock(), standing)
     check(control_pb2.BeginUploadRequest(size_bytes=5000, needed_bytes=0))
     with pytest.raises(Full):
         check(control_pb2.BeginUploadRequest(size_bytes=5000))
@@ -106,7 +106,7 @@ def test_a_spent_quota_does_not_refuse_the_question_that_move_asks_after_its_com
 async def test_files_that_are_put_again_need_no_more_of_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     catalog, side, file = Mock(), Mock(), Mock(size_bytes=10_000)
     catalog.writer.earlier_by_member.quota_left.return_value = QuotaLeft(0, 20_000, "full", is_spent=False)
-    service = PathChangeService(catalog, Mock(), Mock(), Mock(), Mock())
+    service = PathChangeService(catalog, Mock(), Mock(), Mock(), Mock(), Mock())
     control = Mock(call=AsyncMock(side_effect=lambda asked, _: service._check_quota(Mock(), file, asked)))
     for name in ("UploadPlan", "NodeClient", "_as_before"):
         monkeypatch.setattr(portion_upload, name, Mock(return_value=AsyncMock()))

@@ -84,3 +84,25 @@ def test_a_friend_mounts_while_the_owner_is_away(homes: tuple[Home, Home], tmp_p
         (FILM, b"queued")
     ]
     assert "not arrived at alice@" in bob.run("federation", "leave").out
+
+
+def test_a_move_trusts_a_stored_file_only_when_its_owner_answers(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, bob = homes
+    for name in ("removed", "kept"):
+        (tmp_path / name).write_text(name)
+        bob.ok("put", tmp_path / name, "/media/")
+    alice.ok("mkdir", "/media/later")
+    wait_for(lambda: "later" in bob.ok("ls", "/media").out, "bob to have all entries")
+    bob.stop()
+    alice.ok("rm", "/media/removed")
+    alice.stop()
+    bob.start()
+    assert bob.run("put", "--move", tmp_path / "removed", "/media/").code == 1
+    assert (tmp_path / "removed").exists()
+    alice.start()
+    wait_for(lambda: "removed" not in bob.ok("ls", "/media").out, "bob to catch up")
+    for name in ("kept", "removed"):
+        bob.ok("put", "--move", tmp_path / name, "/media/")
+        assert not (tmp_path / name).exists()
+        alice.ok("get", f"/media/{name}", tmp_path / name)
+        assert (tmp_path / name).read_text() == name

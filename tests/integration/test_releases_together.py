@@ -54,6 +54,9 @@ def test_a_release_and_today_in_one_federation(
         theirs.write_bytes(b"subtitles")
         friend.ok("put", theirs, f"{own}/film.srt")
         reads(home, f"{own}/film.srt", b"subtitles", tmp_path / "back")
+        if not friend.prefix:  # today's home asks the released owner whether the file is still there
+            friend.ok("put", "--move", theirs, f"{own}/film.srt")
+            assert not theirs.exists()
     for home, friend in ((alice, bob), (bob, alice)):
         home.kill()
         reads(friend, f"/of-{home.name}/film", FILM + home.name.encode(), tmp_path / "back")

@@ -33,7 +33,12 @@ class Turns:
         self.between: Callable[[], None] = lambda: None
         member.catalog.write = self.write  # type: ignore[assignment]
         self.service = PathChangeService(
-            member.catalog, member.submit, member.numbers, cast(Any, None), FederatedAddress("coord", member.domain)
+            member.catalog,
+            member.submit,
+            member.numbers,
+            cast(Any, None),
+            FederatedAddress("coord", member.domain),
+            cast(Any, None),
         )
 
     async def write(self, change: Callable[[], Any]) -> Any:

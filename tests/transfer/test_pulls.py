@@ -145,3 +145,14 @@ async def test_a_stream_ends_with_the_removal_of_its_caller(tmp_path: Path) -> N
     homes.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
     assert [reply.caught_up async for reply in answers] == [True]
     homes.federation.close()
+
+
+async def test_awaiting_a_peers_head_succeeds_only_once_its_entries_are_here(tmp_path: Path) -> None:
+    homes = TwiceLost(tmp_path)
+    with contextlib.closing(homes.federation):
+        taker, alice = taker_from(EntryServer(homes.alice), homes.bob), homes.alice.own_domain
+        assert await taker.await_head(alice, homes.store, 10)
+        put(homes.alice, b"/media/later")
+        assert not await taker.await_head(alice, homes.store, 0.1)
+        has_caught_up, _ = await asyncio.gather(taker.await_head(alice, homes.store, 10), taker.pull(alice))
+        assert has_caught_up

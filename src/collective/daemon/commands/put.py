@@ -492,6 +492,10 @@ class _Put:
 
     def _request(self, ready: list[_UploadedFile]) -> control_pb2.CommitRequest:
         request = new_commit()
+        if self.removal is not None:  # only of a file with a content is it known here that it is new
+            request.catch_up = any(
+                one.put.expected_inode or not (one.file.has_content or one.file.is_folder) for one in ready
+            )
         if len(ready) == 1 and ready[0].file.has_content:
             request.put_file.CopyFrom(ready[0].put)
             request.put_file.owner = self.owner

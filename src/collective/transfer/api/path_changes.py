@@ -31,6 +31,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named
+from collective.transfer.feeds.sync import EntryTaker
 from collective.transfer.time_slices import in_slices
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.number_stock import NumberStock
@@ -41,6 +42,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
+CATCH_UP_SECONDS = 10.0
 NOTES_PER_REPLY = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 
@@ -54,6 +56,7 @@ class PathChangeService:
     numbers: NumberStock
     uploads: UploadService
     own_address: FederatedAddress
+    taker: EntryTaker
     gates: dict[bytes, asyncio.Lock] = field(default_factory=dict)
     """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
@@ -220,6 +223,7 @@ class PathChangeService:
         Raises: _NothingDone.
         """
         reply = _reply(request, store)
+        may_be_behind = request.catch_up and not await self._catch_up(store)
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
@@ -236,9 +240,15 @@ class PathChangeService:
         except CollectiveError:
             await self.catalog.change(outbox.discard, [number for changes in queued for number in changes.numbers])
             raise
-        if is_unsettled:
+        if is_unsettled or may_be_behind:
             _judge_found(request, plan, reply)
         return reply
+
+    async def _catch_up(self, store: DataStore) -> bool:
+        """Whether this home shows every change that was committed before the call."""
+        if store.owner == self.own_address.domain:
+            return not self.catalog.writer.is_unverified(store.feed_id)
+        return await self.taker.await_head(store.owner, store.feed_id, CATCH_UP_SECONDS)
 
     async def _ask(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
         """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
@@ -376,7 +386,7 @@ def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFil
 
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
-    were refused: they may be in no entry, and `put --move` must not delete the only other copy."""
+    were refused, or it may lack entries: the owner may not have those files, and `put --move` must keep the source."""
     files = _files_of(request)
     operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)

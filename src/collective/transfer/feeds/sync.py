@@ -194,6 +194,31 @@ class EntryTaker:
                 self._timeouts[domain] = min(2 * timeout_seconds, MOST_TIMEOUT_SECONDS), now() + CONGESTED_SECONDS
             raise
 
+    async def await_head(self, domain: str, feed_id: bytes, timeout_seconds: float) -> bool:
+        """Ask where a peer's feed ends, and wait until gossip has brought it that far; whether it did in time."""
+        reader = self.catalog.reader
+        last = reader.heads().get(feed_id, feed_pb2.Position())
+        request = control_pb2.FollowRequest(heads=[feed_pb2.FeedHead(feed_id=feed_id, head=last)])
+
+        def is_applied() -> bool:
+            feed = reader.feed(feed_id)
+            return feed is not None and feed.head.epoch_number >= last.epoch_number and feed.opened_seq >= last.seq
+
+        try:
+            async with (
+                asyncio.timeout(timeout_seconds),
+                contextlib.aclosing(self._answers(domain, request, timeout_seconds, ())) as answers,
+            ):
+                async for message in answers:
+                    if message.snapshot_entry:
+                        return False
+                    if message.entries:
+                        last = position_in(message.entries[-1])
+                await self.catalog.notifier.wait_until(is_applied, timeout_seconds)
+        except (CollectiveError, TimeoutError):
+            return False
+        return is_applied()
+
     async def _take_answers(
         self, domain: str, request: control_pb2.FollowRequest, timeout_seconds: float
     ) -> PullResult:
