@@ -23,6 +23,7 @@ from collective.wire import feed_pb2
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
 CHANGES_PER_SEQ = 1024
 KEPT_XATTR_BYTES = 4096  # of a removed inode: all that ext4 stores. No quota counts them
+XATTR_BLOCK = 64  # inode numbers
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 # Counts rows `h` of `history` without folders; a row with bytes is no folder's, and is not decoded.
 COUNT_FILES = "count(*) FILTER (WHERE h.size_bytes OR (removed_mode(h.content) & 61440) <> 16384)"
@@ -81,6 +82,7 @@ class InodeTables:
         self._inodes: dict[int, InodeRow | None] = {}
         self._names: defaultdict[int, dict[bytes, int | None]] = defaultdict(dict)
         self._xattrs: defaultdict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+        self._with_xattrs: dict[int, list[int]] = {}  # stored inodes, by the first number of their block
         self._given_names: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)  # by inode
         self._gone: dict[int, tuple[int, bytes]] = {}
         # what is to be written
@@ -202,19 +204,30 @@ class InodeTables:
     def remove(self, number: int, parent: int, name: bytes) -> None:
         """Files, folders and links stay in the history with their attributes; files that were not finished do not."""
         row = self._changing(number)
+        may_have_xattrs = bool(self._xattrs.get(number)) or self._has_stored_xattrs(number)
         is_unfinished = stat.S_ISREG(row.mode) and row.provisional and row.size_bytes > 0
         if stat.S_IFMT(row.mode) in _RESTORABLE and not is_unfinished:
             content = feed_pb2.Content.FromString(row.content or b"")
             content.removed.CopyFrom(feed_pb2.InodeAttributes(mode=row.mode, uid=row.uid, gid=row.gid))
             content.removed.symlink_target = row.symlink_target or b""
-            content.removed.xattrs.extend(self._smallest_xattrs(number))
+            if may_have_xattrs:
+                content.removed.xattrs.extend(self._smallest_xattrs(number))
             self._add_history(row, content.SerializeToString(), removed=True)
         self._inodes[number], self._gone[number] = None, (parent, name)
         for by_inode in (self._created, self._changed, self._xattrs):
             by_inode.pop(number, None)
         self._defer("gone", "INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
         self._defer("inodes", _DELETE, number)
-        self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
+        if may_have_xattrs:
+            self._defer("xattrs", "DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
+
+    def _has_stored_xattrs(self, number: int) -> bool:
+        """One query covers a block of numbers: files that are removed together were mostly made together."""
+        first = number - number % XATTR_BLOCK
+        if first not in self._with_xattrs:
+            query = "SELECT DISTINCT inode FROM xattrs WHERE store = ? AND inode >= ? AND inode < ?"
+            self._with_xattrs[first] = self._database.column(query, self._store, first, first + XATTR_BLOCK)
+        return number in self._with_xattrs[first]
 
     def _smallest_xattrs(self, number: int) -> Iterator[feed_pb2.SetXattr]:
         """Of an inode that is there, up to `KEPT_XATTR_BYTES` of names and values."""
