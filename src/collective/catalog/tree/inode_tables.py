@@ -23,7 +23,7 @@ from collective.wire import feed_pb2
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
 CHANGES_PER_SEQ = 1024
 KEPT_XATTR_BYTES = 4096  # of a removed inode: all that ext4 stores. No quota counts them
-XATTR_BLOCK = 64  # inode numbers
+XATTR_BLOCK = 64  # consecutive inodes that one query checks for extended attributes
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 # Counts rows `h` of `history` without folders; a row with bytes is no folder's, and is not decoded.
 COUNT_FILES = "count(*) FILTER (WHERE h.size_bytes OR (removed_mode(h.content) & 61440) <> 16384)"
@@ -82,7 +82,7 @@ class InodeTables:
         self._inodes: dict[int, InodeRow | None] = {}
         self._names: defaultdict[int, dict[bytes, int | None]] = defaultdict(dict)
         self._xattrs: defaultdict[int, dict[bytes, bytes | None]] = defaultdict(dict)
-        self._with_xattrs: dict[int, list[int]] = {}  # stored inodes, by the first number of their block
+        self._with_xattrs: dict[int, list[int]] = {}  # inodes with stored xattrs, by the start of their block
         self._given_names: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)  # by inode
         self._gone: dict[int, tuple[int, bytes]] = {}
         # what is to be written

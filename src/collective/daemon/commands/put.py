@@ -492,7 +492,7 @@ class _Put:
 
     def _request(self, ready: list[_UploadedFile]) -> control_pb2.CommitRequest:
         request = new_commit()
-        if self.removal is not None:  # only of a file with a content is it known here that it is new
+        if self.removal is not None:  # links and special files have no `expected_inode`, so they may exist already
             request.catch_up = any(
                 one.put.expected_inode or not (one.file.has_content or one.file.is_folder) for one in ready
             )

@@ -42,7 +42,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
-CATCH_UP_SECONDS = 10.0
+CATCH_UP_SECONDS = 10.0  # `put --move` waits so long for the owner's entries, then keeps its sources
 NOTES_PER_REPLY = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 
