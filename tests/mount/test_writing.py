@@ -1134,6 +1134,33 @@ async def test_a_late_request_for_a_rotated_file_does_not_fail_the_retry_of_anot
     await one.files.check_name(new, os.O_TRUNC, 7)
 
 
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY])
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_a_file_that_is_removed_during_its_open(home: Home, flags: int, is_open: bool) -> None:
+    """Only another handle keeps its unsent content. Without one the kernel has to look the name up again."""
+    mount = await home.mount()
+    node = await create(mount, top(mount), b"log", b"sent, ")
+    await mount.settled()
+    await create(mount, top(mount), b"log", b"unsent", os.O_APPEND)
+    await mount.files.rename((top(mount), b"log"), (top(mount), b"log.1"), 0)  # its upload outlasts the removal
+    if is_open:
+        await mount.files.open(node.ino, os.O_RDONLY)
+
+    async def removed_meanwhile(node: Node) -> bool:
+        del mount.writing.files.wait_for_invalidations
+        await mount.files.unlink(top(mount), b"log.1")
+        return True
+
+    mount.writing.files.wait_for_invalidations = removed_meanwhile
+    if is_open:
+        opened = await mount.files.open(node.ino, flags)
+        assert await mount.files.read(opened.handle, 0, 99) == b"sent, unsent"
+    else:
+        with pytest.raises(OSError, match="removed") as refused:
+            await mount.files.open(node.ino, flags)
+        assert refused.value.errno == errno.ESTALE
+
+
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
     """Its first content goes with its create, which therefore brings no lease."""
     one, two = await home.mount(), await home.mount()

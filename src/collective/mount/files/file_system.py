@@ -322,7 +322,7 @@ class FileSystem:
 
     async def _with_present_size(self, node: Node) -> Node:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one
-        ended. The node as it is after that.
+        ended. The node as it is after that. Raises: OSError (ESTALE).
 
         No invalidation may follow the open: the kernel would ignore the size that it is asking for at that moment.
         Source: attr_version in the kernel's fs/fuse/inode.c.
@@ -333,8 +333,11 @@ class FileSystem:
                 if (stale := self._kernel_cache.stale_attributes(node)) is None:
                     break
                 await self._files.take_back(stale)
-            with suppress(NotFound):
+            try:
                 node = self._view.get(node.ino)
+            except NotFound:
+                if not self._files.is_open(node.ino):  # so its unsent content was dropped with its name
+                    raise OSError(errno.ESTALE, "the file was removed") from None
         return node
 
     async def check_name(self, ino: int, flags: int, thread: int, *, holds_inode: bool = False) -> Node | None:
