@@ -92,6 +92,8 @@ class Story:
             randoms = [Random(self.random.random()) for _ in range(THREADS)]
             list(threads.map(change_files, [folder] * THREADS, randoms))
         writer.ok("umount", library)
+        # a slow machine sends the rest afterwards, and the next step would conflict with it
+        wait_for(lambda: not writer.ok("pending", "--json").json["pending"], "the changes to be sent", SETTLE_SECONDS)
         for home in away:
             home.start()
 
