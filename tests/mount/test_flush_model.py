@@ -19,7 +19,7 @@ from support.seeds import seeds
 from collective.catalog import Inline
 from collective.core.errors import Unreachable
 from collective.mount.journal.journal import Journal
-from collective.mount.writeback import dirty_files, pipeline, send_timing
+from collective.mount.writeback import dirty_files, file_flushes, pipeline, send_timing
 from collective.wire import feed_pb2, submit_pb2
 
 NAMES = (b"a", b"b", b"c")
@@ -239,6 +239,7 @@ def small_chunks_and_no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "GATHERED_MOST_BYTES", 4 * CHUNK_BYTES)
     monkeypatch.setattr(send_timing, "STREAM_BYTES", 0)
     monkeypatch.setattr(send_timing, "LEAST_BYTES", 1)
+    monkeypatch.setattr(file_flushes, "SECOND_CONTENTS_IN_ORDER", 1)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 25))

@@ -154,3 +154,32 @@ async def test_a_queue_that_lags_is_not_paced(world: World, monkeypatch: pytest.
             await add_tag(mount, number)
         await until(lambda: not len(mount.dirty))
         assert world.read(b"c").startswith(b"tag")
+
+
+@pytest.mark.parametrize("strict_for", ["", "few files", "an empty first content", "a rename"])
+async def test_many_files_that_are_saved_twice_share_batches(world: World, strict_for: str) -> None:
+    """Each save is followed by a marker file, from which others conclude that it is complete."""
+    names = [b"%d" % number for number in range(file_flushes.SECOND_CONTENTS_IN_ORDER + (strict_for != "few files"))]
+    seen = []
+
+    async def look(place: str) -> None:
+        if place == "submitted":
+            seen.append(world.listing())
+
+    async with mounted(world, world.committer(look)) as mount:
+        numbers = [await mount.put(name, b"old") for name in names]
+        await mount.replay.wait()
+        for name, number in zip(names, numbers, strict=True):
+            mount.opened(number)
+            mount.truncate(number, 0 if strict_for == "an empty first content" else 2)
+            mount.closed(number)
+            await add_tag(mount, number)
+            if strict_for == "a rename":
+                mount.rename(number, name, name + b".mp3")
+            mount.create(name + b".done")
+        await mount.replay.wait()
+    for files in seen:
+        marked = {files.get(name + b".mp3", files.get(name)) for name in names if name + b".done" in files}
+        assert marked <= ({b"tag"} if strict_for or names[-1] + b".done" in files else {b"ol", b"tag"})
+    assert list(seen[-1].values()).count(b"tag") == len(names)
+    assert strict_for or len(seen) < len(names)

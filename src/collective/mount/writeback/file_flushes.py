@@ -39,6 +39,7 @@ from collective.wire import submit_pb2
 CLOSE_SECONDS = 0.1  # after the upload: the fsync may still wait for a rotating disk
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
+SECOND_CONTENTS_IN_ORDER = 8  # up to so many in a queue are worth a batch each
 SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall asks after each failed upload
 
 
@@ -182,6 +183,19 @@ class FileFlusher:
         other waits until that was answered."""
         ahead = self._under_way.get(ino)
         return [flush for flush in (ahead, ahead and ahead.following) if flush is not None]
+
+    def overtakable(self, queue: StoreQueue) -> list[int]:
+        """The tickets of second contents that the next batch may overtake; others see the complete first ones
+        meanwhile. Each waits for the answer to its first, so in strict order every file would take a batch.
+
+        The last one is never overtaken: what a program does after a run of such files waits for all of them.
+        """
+        tickets = sorted(
+            first.following.item.ticket
+            for first in self._under_way.values()
+            if first.following and first.queue is queue and first.is_final and first.frozen and first.frozen.size_bytes
+        )
+        return tickets[:-1] if len(tickets) > SECOND_CONTENTS_IN_ORDER else []
 
     def is_stalled(self, queue: StoreQueue, upto: int, *, is_late: bool) -> bool:
         """Whether all that is queued up to the ticket `upto` waits for uploads that found no room, or that are late.

@@ -22,6 +22,7 @@ import heapq
 import math
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
@@ -230,14 +231,27 @@ class Schedule:
 
     def hold_again(self, tickets: Sequence[int]) -> None:
         """Operations that were put back hold what was added after them, also what of it was taken."""
+        self._hold(tickets)
+        for ticket in [ticket for ticket, entry in self._entries.items() if entry.taken and ticket > self._held_from]:
+            self.put_back(ticket)
+            self._release(ticket)
+
+    @contextmanager
+    def passing(self, tickets: Iterable[int]) -> Iterator[None]:
+        """What is taken inside may overtake these operations, except those on which another one depends."""
+        passed = [ticket for ticket in tickets if self.holds(ticket) and not self._entries[ticket].followers]
+        for ticket in passed:
+            self.let_pass(ticket)
+        yield
+        if passed:
+            self._hold(passed)
+
+    def _hold(self, tickets: Sequence[int]) -> None:
         self._holding = OrderedDict.fromkeys(sorted({*self._holding, *tickets}))
         self._held_from = next(iter(self._holding), math.inf)
         offered, self._takeable = self._takeable, []
         for ticket in offered:
             self._offer(ticket)
-        for ticket in [ticket for ticket, entry in self._entries.items() if entry.taken and ticket > self._held_from]:
-            self.put_back(ticket)
-            self._release(ticket)
 
     def finish(self, tickets: Iterable[int]) -> None:
         """They are answered."""

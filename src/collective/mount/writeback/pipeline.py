@@ -690,6 +690,7 @@ class WriteBack:
                 self._needs_room,
                 self._contents.upload_again,
                 self._mark_in_doubt,
+                self._contents.overtakable,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

@@ -46,7 +46,7 @@ BATCH_BYTES = 4 << 20  # a data connection's message holds 8 MiB, and the last o
 QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
 STREAM_SECONDS, BURST_BATCHES = 0.75, 16  # a change still shows elsewhere within a second
-LAG_SECONDS = 2.0  # a queue that is further behind is not paced: files that are saved twice take a batch each
+LAG_SECONDS = 2.0  # a queue that is further behind is not paced: files that are saved twice may take a batch each
 ROOM_CHECK_SECONDS = 0.1
 LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
@@ -100,6 +100,7 @@ class StoreQueue:
     # puts back the contents that it can upload, and marks the others as discarded
     _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: None
     _before_sending: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, batch: None
+    _overtakable: Callable[[StoreQueue], Sequence[int]] = lambda queue: ()  # tickets that do not hold the next batch
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
@@ -261,8 +262,8 @@ class StoreQueue:
 
     def holds_only_attributes(self, item: QueuedChange) -> bool:
         """Whether it holds all that was added after it, and none of that changes a name or a content."""
-        later = (self._items[ticket].change for ticket in range(item.ticket + 1, self.schedule.last + 1))
-        changes = (change and change.operation.WhichOneof("change") for change in later)
+        later = map(self._items.get, range(item.ticket + 1, self.schedule.last + 1))
+        changes = (one and one.change and one.operation.WhichOneof("change") for one in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
     def _notify_sender(self) -> None:
@@ -339,7 +340,8 @@ class StoreQueue:
             await self._gather(max(QUIET_SECONDS, took_seconds))
             self._hurry.clear()
             self._takeable.clear()
-            batch = self._take()
+            with self.schedule.passing(self._overtakable(self)):
+                batch = self._take()
             self._notify_sender()
             if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
