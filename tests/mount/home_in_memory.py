@@ -94,7 +94,9 @@ class MemoryCommitter:
         self.coordinator.outcomes += outcomes
         return outcomes
 
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
+    async def reserve_name(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None
+    ) -> bool:
         return False
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None: ...

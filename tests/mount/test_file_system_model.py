@@ -352,9 +352,9 @@ class Story:
                 raise Unreachable("the answer is lost")
             return outcomes
 
-        async def reserve_name(store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
+        async def reserve_name(store: DataStore, *operations: feed_pb2.TreeOperation) -> bool:
             await self.lag()
-            return self.reserves and not find_present_obstacle(self.coordinator.catalog.reader, store, operation)
+            return self.reserves and not find_present_obstacle(self.coordinator.catalog.reader, store, *operations)
 
         committer.reserve_name = reserve_name
         committer.upload, committer.submit = faulty_upload, faulty_submit

@@ -235,6 +235,21 @@ def test_a_name_is_made_again_while_its_removal_is_in_the_write_queue(tmp_path: 
     play(tmp_path, story)
 
 
+def test_links_to_new_files_and_creates_after_an_unlink_wait_for_no_commit(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            await append(mount, entry := (top(mount), b"a"), b"old")
+            await drained(homes, mount)
+            async with homes.alice.writer_thread, asyncio.timeout(1):
+                await mount.files.unlink(*entry)
+                node = await append(mount, entry, b"new", os.O_EXCL)
+                await mount.files.link(node.ino, top(mount), b"b")
+            await drained(homes, mount)
+        assert await library(homes, homes.alice.catalog.reader) == dict.fromkeys("ab", (file().mode, 2, b"new"))
+
+    play(tmp_path, story)
+
+
 def test_a_new_folder_stays_visible_when_an_unsent_file_is_removed(tmp_path: Path) -> None:
     async def story(homes: Homes) -> None:
         homes.away_until["reservations"] = math.inf

@@ -71,7 +71,9 @@ class BobsCommitter(MemoryCommitter):
         self.reserved: dict[bytes, bytes] = {}
         self.meanwhile: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
 
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
+    async def reserve_name(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None
+    ) -> bool:
         name = operation.create.name or operation.link.name
         free = self.reserves and name not in [
             one for one, _ in self.coordinator.catalog.reader.tree.list(located(store, 1))

@@ -69,7 +69,9 @@ class MemoryCommitter:
         await self.hook("submitted")
         return outcomes
 
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
+    async def reserve_name(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None
+    ) -> bool:
         return False
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None: ...

@@ -113,10 +113,8 @@ class Owner:
         self.media = media
         self.service = ReservationService(self.alice.submit)
 
-    def reserve(self, member: WritingMember, staged: Staged, *, given_up: bool = False) -> bool:
-        request = submit_pb2.ReserveNameRequest(
-            store_id=self.media.feed_id, operation=staged.operation, given_up=given_up
-        )
+    def reserve(self, member: WritingMember, staged: Staged, **more: object) -> bool:
+        request = submit_pb2.ReserveNameRequest(store_id=self.media.feed_id, operation=staged.operation, **more)
         reply = self.service.reserve(member.domain, request)
         self.taken = reply.taken
         return reply.granted
@@ -172,6 +170,44 @@ async def test_names_in_a_folder_that_is_on_its_way_too(members: World, owner: O
     datastores.grant(owner.alice.catalog.writer, b"/media", [feed_pb2.WRITE], "carol@media.collective")
     assert not owner.reserve(carol, carol.change(create=inner.operation.create)), "it is bob's folder"
     assert await owner.submit(bob, folder, inner) == [("APPLIED", 0)] * 2
+
+
+async def test_a_link_to_a_file_that_is_on_its_way(members: World, owner: Owner) -> None:
+    """Git and Maildir write under a temporary name, link, and unlink."""
+    bob = members.members["bob"]
+    draft, other = [await bob.make(owner.media.feed_id, name) for name in (b"draft", b"taken")]
+    await owner.submit(bob, other)
+
+    def change(kind: str, name: bytes, parent: int = 1) -> Staged:
+        return bob.change(**{kind: {"inode": draft.operation.create.inode, "parent": parent, "name": name}})
+
+    assert not owner.reserve(bob, change("link", b"taken"))
+    assert not owner.reserve(bob, change("link", b"free", parent=99_999))
+    assert owner.reserve(bob, link := change("link", b"free"))
+    removals = change("unlink", b"draft"), change("unlink", b"free")
+    assert await owner.submit(bob, draft, link, *removals) == [("APPLIED", 0)] * 4
+    assert not owner.reserve(bob, change("link", b"free")), "the file was removed"
+
+
+async def test_a_name_whose_removal_is_on_its_way(members: World, owner: Owner) -> None:
+    """tar and install unlink a file and create it anew. Of two programs that do so, one succeeds."""
+    bob = members.members["bob"]
+    old, other, new, rival = [await bob.make(owner.media.feed_id, name) for name in (b"a", b"b", b"a", b"a")]
+    await owner.submit(bob, old, other)
+
+    def unlink(name: bytes, made: Staged) -> feed_pb2.TreeOperation:
+        return bob.change(unlink={"parent": 1, "name": name, "inode": made.operation.create.inode}).operation
+
+    removal, outdated = unlink(b"a", old), unlink(b"a", old)
+    outdated.expectations.add(content={"inode": removal.unlink.inode, "version_id": b"v" * 16})
+    assert not owner.reserve(bob, new, removal=removal), "he lacks DELETE"
+    datastores.grant(owner.alice.catalog.writer, b"/media", [feed_pb2.DELETE], "bob@media.collective")
+    for useless in None, outdated, unlink(b"a", other), unlink(b"b", other), old.operation:
+        assert not owner.reserve(bob, new, removal=useless)
+    assert owner.reserve(bob, new, removal=removal)
+    assert not owner.reserve(bob, rival, removal=unlink(b"a", old))
+    assert owner.taken
+    assert await owner.submit(bob, Staged(operation=removal), new) == [("APPLIED", 0)] * 2
 
 
 async def test_a_name_that_is_given_up_is_free(members: World, owner: Owner) -> None:

@@ -116,10 +116,12 @@ class Committer(Protocol):
         """
         ...
 
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
+    async def reserve_name(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None
+    ) -> bool:
         """Have the owner of another member's DataStore keep a name free for a creation or link that is submitted next,
-        without compare-and-set. False: not to be had now; submit it as compare-and-set. Raises: FileExistsError alone
-        (another program is making the name)."""
+        without compare-and-set. `removal`: a queued unlink of that name. False: not to be had now; submit it as
+        compare-and-set. Raises: FileExistsError alone (another program is making the name)."""
         ...
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:

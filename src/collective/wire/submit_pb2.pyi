@@ -272,6 +272,7 @@ class ReserveNameRequest(_message.Message):
     STORE_ID_FIELD_NUMBER: _builtins.int
     OPERATION_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
+    REMOVAL_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     given_up: _builtins.bool
     """it will not be: the name is free again"""
@@ -279,16 +280,21 @@ class ReserveNameRequest(_message.Message):
     def operation(self) -> _feed_pb2.TreeOperation:
         """a create or a link, as it will be submitted"""
 
+    @_builtins.property
+    def removal(self) -> _feed_pb2.TreeOperation:
+        """an unlink of that name, which is submitted before it"""
+
     def __init__(
         self,
         *,
         store_id: _builtins.bytes = ...,
         operation: _feed_pb2.TreeOperation | None = ...,
         given_up: _builtins.bool = ...,
+        removal: _feed_pb2.TreeOperation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation", "removal", b"removal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "operation", b"operation", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "operation", b"operation", "removal", b"removal", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -212,9 +212,20 @@ def find_obstacle(view: CommitView, operation: feed_pb2.TreeOperation, knows: Kn
     return found or _unexpected(view, operation, knows)
 
 
-def find_present_obstacle(reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
-    """What would keep an operation from being applied to the tree as it is committed. Raises: Refused (no key)."""
-    return find_obstacle(CommitView(reader, check_readable(store, reader.own_domain)), operation, lambda *_: True)
+def find_present_obstacle(
+    reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None = None
+) -> Obstacle | None:
+    """What would keep a create or link from being applied to the committed tree, after the changes that its writer
+    sends first: the `removal` of its name, and the create of a linked file that is unknown. Raises: Refused (no key).
+    """
+    view, link = CommitView(reader, check_readable(store, reader.own_domain)), operation.link
+    if link.inode > ROOT_NUMBER and view.tables.last_place(link.inode) is None:
+        operation = feed_pb2.TreeOperation(create=feed_pb2.Create(parent=link.parent, name=link.name))
+    obstacle = find_obstacle(view, operation, lambda *_: True)
+    if obstacle is None or obstacle.violation is not Violation.NAME_TAKEN or removal is None:
+        return obstacle
+    is_of_that_name = (removal.unlink.parent, removal.unlink.name) == new_name(operation)
+    return find_obstacle(view, removal, lambda *_: True) if is_of_that_name else obstacle
 
 
 def _inode(view: CommitView, number: int) -> Obstacle | None:

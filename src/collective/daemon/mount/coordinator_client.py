@@ -146,10 +146,17 @@ class CoordinatorClient:
         return outcomes
 
     async def reserve_name(
-        self, store: DataStore, operation: feed_pb2.TreeOperation, *, given_up: bool = False
+        self,
+        store: DataStore,
+        operation: feed_pb2.TreeOperation,
+        removal: feed_pb2.TreeOperation | None = None,
+        *,
+        given_up: bool = False,
     ) -> bool:
         """Asks the owner, over a connection that the mount reads by. False also where none is open yet."""
-        request = submit_pb2.ReserveNameRequest(store_id=store.feed_id, operation=operation, given_up=given_up)
+        request = submit_pb2.ReserveNameRequest(
+            store_id=store.feed_id, operation=operation, removal=removal, given_up=given_up
+        )
         try:
             reply = await self._side.coordinators.call_if_connected(store.owner, RESERVE_NAME, request, RESERVE_SECONDS)
         except CollectiveError:

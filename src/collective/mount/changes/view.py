@@ -198,9 +198,11 @@ class TreeView:
         """Whether a directory's names may differ from the database's, and so change without `change_counter`."""
         return is_trash(ino) or ino in self.overlay.names or ino in self.overlay.fresh
 
-    def is_name_unsent(self, parent_ino: int, name: bytes) -> bool:
-        """Whether the journal or the home's write queue may hold a change of a name that the owner lacks."""
-        return self.overlay.overrides_name(parent_ino, name) or self._names.is_name_unsent(parent_ino, name)
+    def is_name_unsent(self, parent_ino: int, name: bytes, *, known: int) -> bool:
+        """Whether the journal or the home's write queue may hold a change of a name that the owner lacks, besides so
+        many `known` ones in the journal."""
+        override = self.overlay.name_override(parent_ino, name)
+        return (override is not None and override.pending > known) or self._names.is_name_unsent(parent_ino, name)
 
     def parent(self, ino: int) -> int:
         if is_trash(ino):

@@ -214,6 +214,10 @@ class WriteBack:
             self._also_changes_content(store_id, operation)
         return seq
 
+    def queued_unlink(self, store_id: bytes, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
+        """The last queued change of a (parent, name), if it is an unlink."""
+        return self._queue(store_id).last_unlink(place)
+
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
         attributes = operation.set_attributes

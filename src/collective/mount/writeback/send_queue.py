@@ -193,6 +193,13 @@ class StoreQueue:
         """The tickets of the operations that unlink or replace an inode, with those that `cancel_names` rewrote."""
         return [item.ticket for item in self._by_inode.get(number, ()) if unlinked_by(item.operation) == number]
 
+    def last_unlink(self, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
+        for ticket in self.schedule.concerning(Keys((place,))):
+            item = self._items[ticket]
+            if item.change is not None and (item.operation.unlink.parent, item.operation.unlink.name) == place:
+                return item.operation
+        return None
+
     def outdated_by(self, content: QueuedChange) -> list[QueuedChange]:
         """The removals that expect what a content replaces. Cancellation can move one behind a write to a hard link."""
         if content.change is None:

@@ -45,13 +45,15 @@ class ReservationService:
             return submit_pb2.ReserveNameReply()
         # a right on a folder alone is judged by the folder's path, when the change is committed
         actor = operation.actor or f"coord@{member}"
-        rights = (feed_pb2.WRITE, feed_pb2.READ)  # whether a name can be had tells what is there
+        rights = [feed_pb2.WRITE, feed_pb2.READ]  # whether a name can be had tells what is there
+        if request.HasField("removal"):
+            rights.append(feed_pb2.DELETE)
         if not all(self._catalog.reader.may(actor, each, store_id, now=self._clock.wall()).allowed for each in rights):
             return submit_pb2.ReserveNameReply()
         if reservations.is_taken(store_id, operation):
             return submit_pb2.ReserveNameReply(taken=True)
         now = self._clock.monotonic()
-        granted = self._is_free(member, store_id, operation) and reservations.reserve(store_id, operation, now)
+        granted = self._is_free(member, request) and reservations.reserve(store_id, operation, now)
         if granted and self._timer is None:
             self._end_old()
         return submit_pb2.ReserveNameReply(granted=granted)
@@ -62,16 +64,17 @@ class ReservationService:
         until = self._submit.reservations.end_old(now)
         self._timer = asyncio.get_running_loop().call_later(until - now, self._end_old) if until is not None else None
 
-    def _is_free(self, member: str, store_id: bytes, operation: feed_pb2.TreeOperation) -> bool:
+    def _is_free(self, member: str, request: submit_pb2.ReserveNameRequest) -> bool:
         """Whether the operation would be committed now, and no mount of this home can be making the same name."""
-        store = self._catalog.reader.store(store_id)
+        store, operation = self._catalog.reader.store(request.store_id), request.operation
         change = operation.create if operation.HasField("create") else operation.link
-        directory = (store_id, change.parent)
+        directory = (store.feed_id, change.parent)
         if not self._submit.commits(store) or not self._submit.leases.is_left_alone(directory):
             return False
         if self._catalog.reader.is_applied(operation.id):  # it overtook this request, and would not end the reservation
             return False
-        obstacle = find_present_obstacle(self._catalog.reader, store, operation)
+        removal = None if store.limits.append_only else request.removal
+        obstacle = find_present_obstacle(self._catalog.reader, store, operation, removal)
         if obstacle is not None and obstacle.violation is Violation.PARENT_GONE:
             return self._submit.reservations.is_making(member, directory)
         return obstacle is None
