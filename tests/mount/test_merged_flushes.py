@@ -156,7 +156,7 @@ async def test_a_queue_that_lags_is_not_paced(world: World, monkeypatch: pytest.
         assert world.read(b"c").startswith(b"tag")
 
 
-@pytest.mark.parametrize("strict_for", ["", "few files", "an empty first content", "a rename"])
+@pytest.mark.parametrize("strict_for", ["", "few files", "a truncation", "a rename"])
 async def test_many_files_that_are_saved_twice_share_batches(world: World, strict_for: str) -> None:
     """Each save is followed by a marker file, from which others conclude that it is complete."""
     names = [b"%d" % number for number in range(file_flushes.SECOND_CONTENTS_IN_ORDER + (strict_for != "few files"))]
@@ -171,15 +171,18 @@ async def test_many_files_that_are_saved_twice_share_batches(world: World, stric
         await mount.replay.wait()
         for name, number in zip(names, numbers, strict=True):
             mount.opened(number)
-            mount.truncate(number, 0 if strict_for == "an empty first content" else 2)
+            mount.truncate(number, 2)
+            if strict_for != "a truncation":
+                await mount.write(number, 0, b"v1")
             mount.closed(number)
             await add_tag(mount, number)
+            mount.set_mtime(number, 1)
             if strict_for == "a rename":
                 mount.rename(number, name, name + b".mp3")
             mount.create(name + b".done")
         await mount.replay.wait()
     for files in seen:
         marked = {files.get(name + b".mp3", files.get(name)) for name in names if name + b".done" in files}
-        assert marked <= ({b"tag"} if strict_for or names[-1] + b".done" in files else {b"ol", b"tag"})
+        assert marked <= ({b"tag"} if strict_for or names[-1] + b".done" in files else {b"v1", b"tag"})
     assert list(seen[-1].values()).count(b"tag") == len(names)
     assert strict_for or len(seen) < len(names)

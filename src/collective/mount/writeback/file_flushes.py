@@ -193,7 +193,8 @@ class FileFlusher:
         tickets = sorted(
             first.following.item.ticket
             for first in self._under_way.values()
-            if first.following and first.queue is queue and first.is_final and first.frozen and first.frozen.size_bytes
+            if first.following and first.queue is queue and first.is_final
+            if first.frozen and len(first.frozen.extents)  # a truncation alone only prepares the second
         )
         return tickets[:-1] if len(tickets) > SECOND_CONTENTS_IN_ORDER else []
 

@@ -238,13 +238,19 @@ class Schedule:
 
     @contextmanager
     def passing(self, tickets: Iterable[int]) -> Iterator[None]:
-        """What is taken inside may overtake these operations, except those on which another one depends."""
-        passed = [ticket for ticket in tickets if self.holds(ticket) and not self._entries[ticket].followers]
+        """What is taken inside may overtake these contents, except those for which a change of names waits."""
+        passed = [ticket for ticket in tickets if self.holds(ticket) and not self._delays_names(ticket)]
         for ticket in passed:
             self.let_pass(ticket)
         yield
         if passed:
             self._hold(passed)
+
+    def _delays_names(self, ticket: int) -> bool:
+        entry = self._entries[ticket]
+        while entry.followers and len(entry.keys.alone) == 1:  # its inode, so it has one follower
+            entry = self._entries[entry.followers[0]]
+        return len(entry.keys.alone) > 1
 
     def _hold(self, tickets: Sequence[int]) -> None:
         self._holding = OrderedDict.fromkeys(sorted({*self._holding, *tickets}))
