@@ -1163,6 +1163,16 @@ async def test_a_file_that_is_removed_during_its_open(home: Home, flags: int, is
         assert refused.value.errno == errno.ESTALE
 
 
+async def test_a_file_is_gone_before_its_replacement_is_sent(home: Home) -> None:
+    """Else a request for it gets ENOENT, and the kernel does not look the name up again."""
+    mount = await home.mount()
+    old = await create(mount, top(mount), b"state")
+    await create(mount, top(mount), b"new")
+    assert not mount.files.is_gone(old.ino)
+    await mount.files.rename((top(mount), b"new"), (top(mount), b"state"), 0)
+    assert mount.files.is_gone(old.ino)
+
+
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
     """Its first content goes with its create, which therefore brings no lease."""
     one, two = await home.mount(), await home.mount()

@@ -89,7 +89,7 @@ class FileSystem:
         return max(0, node.size_bytes - holes)
 
     def is_gone(self, ino: int) -> bool:
-        """Whether another mount or home removed this inode, of which the kernel still knows a name."""
+        """Whether this inode was removed since the kernel found it by a name."""
         looked_at = (ino, self._view.change_counter())
         if looked_at == self._stood:  # programs ask one folder for many names that are not there
             return False
@@ -194,6 +194,7 @@ class FileSystem:
 
         The kernel never revives a directory's inode. If the removal is refused, another generation gives it a new one.
         """
+        self._stood = (0, 0)  # the change counter moves only when the removal is committed
         if node.is_directory or stat.S_ISFIFO(node.mode):
             self._removed[node.ino] = node.without_name()
         if node.is_directory:
