@@ -47,7 +47,9 @@ from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChan
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.mount.files.kernel_cache import Invalidation
+from collective.mount.files.open_files import KEEP_SIZE, PUNCH_HOLE
 from collective.mount.journal.directory import JournalFolder
+from collective.mount.journal.journal import THREAD_BYTES
 from collective.mount.library_interface import Sources, Space
 from collective.mount.writeback import pipeline, send_queue
 from collective.transfer.writes.validation import ordering_directories, touched_directories
@@ -1171,6 +1173,19 @@ async def test_a_file_is_gone_before_its_replacement_is_sent(home: Home) -> None
     assert not mount.files.is_gone(old.ino)
     await mount.files.rename((top(mount), b"new"), (top(mount), b"state"), 0)
     assert mount.files.is_gone(old.ino)
+
+
+@pytest.mark.parametrize("appends", [True, False])
+async def test_a_file_is_emptied_before_or_after_an_append_or_a_punched_hole(home: Home, appends: bool) -> None:
+    mount = await home.mount()
+    log = await create(mount, top(mount), b"log", b"old" * (1 << 20))
+    opened = await mount.files.open(log.ino, os.O_WRONLY | os.O_APPEND)
+    if appends:
+        change = mount.files.write(opened.handle, 3 << 20, b"x" * THREAD_BYTES)
+    else:
+        change = mount.files.preallocate(log.ino, PUNCH_HOLE | KEEP_SIZE, 0, 3 << 20)
+    await asyncio.gather(change, mount.files.open(log.ino, os.O_WRONLY | os.O_TRUNC))
+    assert mount.files.getattr(log.ino).size_bytes in (0, THREAD_BYTES)
 
 
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:

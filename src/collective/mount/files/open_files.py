@@ -22,9 +22,10 @@ import errno
 import os
 import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.bounded_map import BoundedMap
@@ -99,6 +100,7 @@ class OpenFiles:
         self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)
         """By ino, the content whose pages the kernel has; None if that is unknown."""
         self.ends = KnownEnds()
+        self._size_locks = WeakValueDictionary[int, asyncio.Lock]()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
         self.take_back: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
@@ -468,17 +470,23 @@ class OpenFiles:
         self._counted(handle, writing=True)
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
         is_append = may_append and handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
-        await self._written.hold(opened.node)
-        dirty = self._dirty(opened.ino)
-        if dirty is None:  # the first write after an upload
-            try:
-                opened.node = self._view.get(opened.ino)
-            except NotFound:
-                opened.node = self.node_of_removed(opened.ino)
-        if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
-            offset = (dirty or opened.node).size_bytes
-        await self._written.write(opened.node, offset, data, is_append=bool(is_append))
+        async with self._size_lock(opened.ino) if is_append else nullcontext():
+            await self._written.hold(opened.node)
+            dirty = self._dirty(opened.ino)
+            if dirty is None:  # the first write after an upload
+                try:
+                    opened.node = self._view.get(opened.ino)
+                except NotFound:
+                    opened.node = self.node_of_removed(opened.ino)
+            if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
+                offset = (dirty or opened.node).size_bytes
+            await self._written.write(opened.node, offset, data, is_append=bool(is_append))
         opened.seen = CHANGED_HERE
+
+    def _size_lock(self, ino: int) -> asyncio.Lock:
+        """Keeps a truncation out of a change that relies on the file's size. The kernel does not lock the inode for
+        O_TRUNC. Source: fuse_open in the kernel's fs/fuse/file.c."""
+        return self._size_locks.setdefault(ino, asyncio.Lock())
 
     async def drop_old_pages(self, opened: OpenInode) -> None:
         """After a write past the kernel's pages. The kernel drops what it has when the write begins, and not what
@@ -500,14 +508,14 @@ class OpenFiles:
 
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EISDIR, EROFS), CollectiveError."""
-        async with self.changing(node) as written:
+        async with self.changing(node) as written, self._size_lock(node.ino):
             await written.truncate(await self._held(node), size_bytes)
             self.ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
         """Reserve room for [start, end), or make it zeros, as the flags of fallocate(2) in `mode` say. Raises: OSError,
         CollectiveError."""
-        async with self.changing(node) as written:
+        async with self.changing(node) as written, self._size_lock(node.ino):
             if mode & (PUNCH_HOLE | ZERO_RANGE):
                 zeros_end = min(end, (await self._held(node)).size_bytes)
                 if zeros_end - start > MOST_ZEROED_BYTES:
