@@ -1188,6 +1188,15 @@ async def test_a_file_is_emptied_before_or_after_an_append_or_a_punched_hole(hom
     assert mount.files.getattr(log.ino).size_bytes in (0, THREAD_BYTES)
 
 
+async def test_an_append_that_a_truncation_overtook_is_not_taken_for_a_mapped_page(home: Home) -> None:
+    mount = await home.mount()
+    log = await create(mount, top(mount), b"log", b"x" * 4096)
+    opened = await mount.files.open(log.ino, os.O_RDWR | os.O_APPEND)
+    await mount.files.open(log.ino, os.O_WRONLY | os.O_TRUNC)
+    await mount.files.write(opened.handle, 4096, b"line", appends=True)
+    assert await read_all(mount, log.ino) == b"line"
+
+
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
     """Its first content goes with its create, which therefore brings no lease."""
     one, two = await home.mount(), await home.mount()

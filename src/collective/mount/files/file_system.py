@@ -395,7 +395,7 @@ class FileSystem:
         return self._files.open(node, flags, by_root=not new.uid), node
 
     async def write(
-        self, number: int, offset: int, data: bytes, *, by_root: bool | None = None, may_append: bool = True
+        self, number: int, offset: int, data: bytes, *, by_root: bool | None = None, appends: bool | None = None
     ) -> None:
         """In the journal when this returns. `by_root` None: who writes is not known, and who opened the file counts.
         Raises: OSError, CollectiveError."""
@@ -404,7 +404,7 @@ class FileSystem:
         opened.note_open_finished(number)
         if opened.node.mode & SET_IDS:
             await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
-        await self._files.write(handle, offset, data, may_append=may_append)
+        await self._files.write(handle, offset, data, appends=appends)
         self._kernel_cache.changed_here(opened.ino)
         if handle.flags & os.O_DIRECT and offset < opened.cached_end:
             await self._files.drop_old_pages(opened)

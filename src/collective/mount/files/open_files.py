@@ -461,16 +461,17 @@ class OpenFiles:
 
     # ------------------------------------------------------------------ writing
 
-    async def write(self, handle: FileHandle, offset: int, data: bytes, *, may_append: bool = True) -> None:
-        """Raises: OSError (EBADF, ENOSPC), CollectiveError."""
+    async def write(self, handle: FileHandle, offset: int, data: bytes, *, appends: bool | None = None) -> None:
+        """`appends` None: the request's flags are not known. Raises: OSError (EBADF, ENOSPC), CollectiveError."""
         if not handle.writes or self._written is None:
             raise OSError(errno.EBADF, "not open for writing")
         opened = handle.opened
         handle.flushed = False
         self._counted(handle, writing=True)
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
-        is_append = may_append and handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
-        async with self._size_lock(opened.ino) if is_append else nullcontext():
+        if appends is None:
+            appends = bool(handle.flags & os.O_APPEND) and (at_end or not _may_be_mapped(opened, offset))
+        async with self._size_lock(opened.ino) if appends else nullcontext():
             await self._written.hold(opened.node)
             dirty = self._dirty(opened.ino)
             if dirty is None:  # the first write after an upload
@@ -478,9 +479,9 @@ class OpenFiles:
                     opened.node = self._view.get(opened.ino)
                 except NotFound:
                     opened.node = self.node_of_removed(opened.ino)
-            if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
+            if appends:  # the kernel's offset is the end as it saw it last: others may have appended since
                 offset = (dirty or opened.node).size_bytes
-            await self._written.write(opened.node, offset, data, is_append=bool(is_append))
+            await self._written.write(opened.node, offset, data, is_append=appends)
         opened.seen = CHANGED_HERE
 
     def _size_lock(self, ino: int) -> asyncio.Lock:

@@ -74,9 +74,10 @@ class DirectIo:
             return None
         return DirectWrite(bool(self._flags & os.O_DSYNC), not _context(self._request)[0])
 
-    def may_append(self) -> bool:
-        """False if the write that just arrived is known to lack O_APPEND, which fcntl(2) can clear after the open."""
-        return self._pyfuse3 is None or bool(self._flags & os.O_APPEND)
+    def appends(self) -> bool | None:
+        """Whether the write that just arrived has O_APPEND, if that is known. fcntl(2) can change the flag after the
+        open, and the pages of a mapping come without it."""
+        return None if self._pyfuse3 is None else bool(self._flags & os.O_APPEND)
 
     def _note_request(
         self, request: int, inode: int, data: int, offset: int, file: ctypes._Pointer[ctypes.c_int]
