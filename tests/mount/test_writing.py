@@ -1197,6 +1197,17 @@ async def test_an_append_that_a_truncation_overtook_is_not_taken_for_a_mapped_pa
     assert await read_all(mount, log.ino) == b"line"
 
 
+async def test_the_retry_of_a_stat_gets_the_symbolic_link_that_it_found(home: Home) -> None:
+    mount = await home.mount()
+    await mount.files.make(top(mount), b"current", NewInode(stat.S_IFLNK | 0o777, 0, 0, 0, b"target"))
+    mount.files.again.begin(7)
+    link = mount.files.lookup(top(mount), b"current", 7)
+    await mount.files.unlink(top(mount), b"current")
+    assert mount.files.getattr(link.ino, 7).mode == link.mode
+    with pytest.raises(NotFound):
+        mount.files.getattr(link.ino, 8)
+
+
 async def test_a_new_file_that_is_written_again_is_leased(home: Home) -> None:
     """Its first content goes with its create, which therefore brings no lease."""
     one, two = await home.mount(), await home.mount()

@@ -74,11 +74,12 @@ class FileSystem:
 
     # ------------------------------------------------------------------ names
 
-    def getattr(self, ino: int) -> Node:
+    def getattr(self, ino: int, thread: int = 0) -> Node:
         try:
             node = self._view.get(ino)
         except NotFound:
-            node = self._still_in_use(ino) or self._files.node_of_removed(ino)
+            used = self._files.node_of_removed(ino) if self._files.is_open(ino) else self._still_in_use(ino)
+            node = used or self.again.get(thread, ino)
             self._kernel_cache.add_removed(node)
             return node
         return self._note_cached(self._files.as_read(node))

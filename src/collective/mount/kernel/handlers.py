@@ -162,8 +162,8 @@ class Operations(pyfuse3.Operations):
         return self._attributes(self._files.lookup(parent, name, ctx.pid))
 
     @_at_once
-    def getattr(self, inode: int, ctx: object) -> pyfuse3.EntryAttributes:
-        return self._attributes(self._files.getattr(self._ino(inode)))
+    def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+        return self._attributes(self._files.getattr(self._ino(inode), ctx.pid))
 
     @_at_once
     def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
