@@ -161,3 +161,14 @@ async def test_a_descriptor_that_stops_appending_writes_at_its_offset(media: Pat
         return (media / "file").read_bytes()
 
     assert await away(work) == b"headdata"
+
+
+async def test_a_mapping_of_a_descriptor_that_appends_is_written_in_place(media: Path) -> None:
+    def work() -> bytes:
+        with (media / "file").open("a+b", buffering=0) as file:
+            file.write(b"....data")
+            with mmap.mmap(file.fileno(), 0) as mapped:
+                mapped[:4] = b"head"
+        return (media / "file").read_bytes()
+
+    assert await away(work) == b"headdata"
