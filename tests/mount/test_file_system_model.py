@@ -37,7 +37,7 @@ from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_
 from test_writing import BOB, BobsCommitter, file, folder, read_all, top
 
 from collective.catalog import DataStore, Reader, datastores
-from collective.catalog.commit.preconditions import find_present_obstacle
+from collective.catalog.commit.preconditions import CommitView, find_present_obstacle
 from collective.catalog.models import Node
 from collective.core.errors import MissingChunks, Unreachable
 from collective.mount.changes.operations import RENAME_EXCHANGE, RENAME_NO_REPLACE, AttributeChange
@@ -354,7 +354,8 @@ class Story:
 
         async def reserve_name(store: DataStore, *operations: feed_pb2.TreeOperation) -> bool:
             await self.lag()
-            return self.reserves and not find_present_obstacle(self.coordinator.catalog.reader, store, *operations)
+            view = CommitView(self.coordinator.catalog.reader, store)
+            return self.reserves and not find_present_obstacle(view, *operations)
 
         committer.reserve_name = reserve_name
         committer.upload, committer.submit = faulty_upload, faulty_submit

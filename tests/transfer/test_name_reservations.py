@@ -192,8 +192,10 @@ async def test_a_link_to_a_file_that_is_on_its_way(members: World, owner: Owner)
 async def test_a_name_whose_removal_is_on_its_way(members: World, owner: Owner) -> None:
     """tar and install unlink a file and create it anew. Of two programs that do so, one succeeds."""
     bob = members.members["bob"]
-    old, other, new, rival = [await bob.make(owner.media.feed_id, name) for name in (b"a", b"b", b"a", b"a")]
-    await owner.submit(bob, old, other)
+    other, new, rival = [await bob.make(owner.media.feed_id, name) for name in (b"b", b"a", b"a")]
+    old = await owner.alice.make(owner.media.feed_id, b"a")
+    await owner.alice.submit.submit(owner.media.feed_id, [old], compare_and_set=True)
+    await owner.submit(bob, other)
 
     def unlink(name: bytes, made: Staged) -> feed_pb2.TreeOperation:
         return bob.change(unlink={"parent": 1, "name": name, "inode": made.operation.create.inode}).operation
@@ -201,6 +203,7 @@ async def test_a_name_whose_removal_is_on_its_way(members: World, owner: Owner) 
     removal, outdated = unlink(b"a", old), unlink(b"a", old)
     outdated.expectations.add(content={"inode": removal.unlink.inode, "version_id": b"v" * 16})
     assert not owner.reserve(bob, new, removal=removal), "he lacks DELETE"
+    assert owner.reserve(bob, await bob.make(owner.media.feed_id, b"b"), removal=unlink(b"b", other)), "it is his own"
     datastores.grant(owner.alice.catalog.writer, b"/media", [feed_pb2.DELETE], "bob@media.collective")
     for useless in None, outdated, unlink(b"a", other), unlink(b"b", other), old.operation:
         assert not owner.reserve(bob, new, removal=useless)
@@ -208,6 +211,28 @@ async def test_a_name_whose_removal_is_on_its_way(members: World, owner: Owner) 
     assert not owner.reserve(bob, rival, removal=unlink(b"a", old))
     assert owner.taken
     assert await owner.submit(bob, Staged(operation=removal), new) == [("APPLIED", 0)] * 2
+
+
+async def test_a_right_on_a_folder_reserves_names_only_there(members: World, owner: Owner) -> None:
+    bob, carol, store = members.members["bob"], members.members["carol"], owner.media.feed_id
+    kids, outside, unsent = [await bob.make(store, name, mode=FOLDER) for name in (b"kids", b"outside", b"unsent")]
+    await owner.submit(bob, kids, outside, film := await bob.make(store, b"film"))
+    datastores.grant(owner.alice.catalog.writer, b"/media/kids", [feed_pb2.WRITE], "carol@media.collective")
+    members.flow()
+
+    async def folder_in(parent: Staged, name: bytes = b"new") -> Staged:
+        return await carol.make(store, name, parent=parent.operation.create.inode, mode=FOLDER)
+
+    assert owner.reserve(carol, album := await folder_in(kids))
+    assert owner.reserve(carol, inner := await folder_in(album))
+    assert not owner.reserve(carol, await folder_in(outside))
+    link = {"inode": film.operation.create.inode, "parent": kids.operation.create.inode, "name": b"link"}
+    assert not owner.reserve(carol, carol.change(link=link))
+    forged = await folder_in(kids, b"forged")
+    forged.operation.create.inode = unsent.operation.create.inode
+    owner.reserve(carol, forged)
+    assert not owner.reserve(carol, await folder_in(unsent)), "the number is leased to bob"
+    assert await owner.submit(carol, album, inner) == [("APPLIED", 0)] * 2
 
 
 async def test_a_name_that_is_given_up_is_free(members: World, owner: Owner) -> None:

@@ -18,7 +18,6 @@ from blake3 import blake3
 from google.protobuf.message import Message
 
 from collective.catalog.models import DataStore
-from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK
@@ -213,12 +212,11 @@ def find_obstacle(view: CommitView, operation: feed_pb2.TreeOperation, knows: Kn
 
 
 def find_present_obstacle(
-    reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None = None
+    view: CommitView, operation: feed_pb2.TreeOperation, removal: feed_pb2.TreeOperation | None
 ) -> Obstacle | None:
     """What would keep a create or link from being applied to the committed tree, after the changes that its writer
-    sends first: the `removal` of its name, and the create of a linked file that is unknown. Raises: Refused (no key).
-    """
-    view, link = CommitView(reader, check_readable(store, reader.own_domain)), operation.link
+    sends first: the `removal` of its name, and the create of a linked file that is unknown."""
+    link = operation.link
     if link.inode > ROOT_NUMBER and view.tables.last_place(link.inode) is None:
         operation = feed_pb2.TreeOperation(create=feed_pb2.Create(parent=link.parent, name=link.name))
     obstacle = find_obstacle(view, operation, lambda *_: True)

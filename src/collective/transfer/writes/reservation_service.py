@@ -9,8 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from collective.catalog.commit.preconditions import Violation, find_present_obstacle
+from collective.catalog.commit.authorization import WritersRights
+from collective.catalog.commit.inode_numbers import usable_by
+from collective.catalog.commit.preconditions import CommitView, Violation, find_present_obstacle
 from collective.catalog.feeds.rollback_check import rights_refusal
+from collective.catalog.queries.committed_tree import check_readable
 from collective.core.errors import Refused
 from collective.core.sizes import KIB
 from collective.net.calls import RESERVE_NAME
@@ -43,17 +46,18 @@ class ReservationService:
             return submit_pb2.ReserveNameReply()
         if rights_refusal(self._catalog.writer) is not None:
             return submit_pb2.ReserveNameReply()
-        # a right on a folder alone is judged by the folder's path, when the change is committed
-        actor = operation.actor or f"coord@{member}"
-        rights = [feed_pb2.WRITE, feed_pb2.READ]  # whether a name can be had tells what is there
-        if request.HasField("removal"):
-            rights.append(feed_pb2.DELETE)
-        if not all(self._catalog.reader.may(actor, each, store_id, now=self._clock.wall()).allowed for each in rights):
+        reader, actor = self._catalog.reader, operation.actor or f"coord@{member}"
+        # whether a name can be had tells what is there
+        may_read = reader.may(actor, feed_pb2.READ, store_id, now=self._clock.wall()).allowed
+        if not may_read or not self._submit.commits(store := reader.store(store_id)):
+            return submit_pb2.ReserveNameReply()
+        view = CommitView(reader, check_readable(store, reader.own_domain))
+        if not self._is_allowed(member, view, request):
             return submit_pb2.ReserveNameReply()
         if reservations.is_taken(store_id, operation):
             return submit_pb2.ReserveNameReply(taken=True)
         now = self._clock.monotonic()
-        granted = self._is_free(member, request) and reservations.reserve(store_id, operation, now)
+        granted = self._is_free(member, view, request) and reservations.reserve(store_id, operation, now)
         if granted and self._timer is None:
             self._end_old()
         return submit_pb2.ReserveNameReply(granted=granted)
@@ -64,17 +68,25 @@ class ReservationService:
         until = self._submit.reservations.end_old(now)
         self._timer = asyncio.get_running_loop().call_later(until - now, self._end_old) if until is not None else None
 
-    def _is_free(self, member: str, request: submit_pb2.ReserveNameRequest) -> bool:
+    def _is_allowed(self, member: str, view: CommitView, request: submit_pb2.ReserveNameRequest) -> bool:
+        def is_own(number: int) -> bool:
+            return any(number in block for block in usable_by(self._catalog.writer, view.store, member))
+
+        rights = WritersRights(self._catalog.reader, view, member, self._clock.wall())
+        if request.HasField("removal") and (view.store.limits.append_only or rights.check(request.removal)):
+            return False
+        return rights.may_write_there(request.operation, is_own)
+
+    def _is_free(self, member: str, view: CommitView, request: submit_pb2.ReserveNameRequest) -> bool:
         """Whether the operation would be committed now, and no mount of this home can be making the same name."""
-        store, operation = self._catalog.reader.store(request.store_id), request.operation
+        operation = request.operation
         change = operation.create if operation.HasField("create") else operation.link
-        directory = (store.feed_id, change.parent)
-        if not self._submit.commits(store) or not self._submit.leases.is_left_alone(directory):
+        directory = (request.store_id, change.parent)
+        if not self._submit.leases.is_left_alone(directory):
             return False
         if self._catalog.reader.is_applied(operation.id):  # it overtook this request, and would not end the reservation
             return False
-        removal = None if store.limits.append_only else request.removal
-        obstacle = find_present_obstacle(self._catalog.reader, store, operation, removal)
+        obstacle = find_present_obstacle(view, operation, request.removal)
         if obstacle is not None and obstacle.violation is Violation.PARENT_GONE:
             return self._submit.reservations.is_making(member, directory)
         return obstacle is None
