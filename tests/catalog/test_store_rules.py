@@ -393,3 +393,9 @@ def test_a_quota_that_is_set_later_counts_what_the_member_added_to_anothers_file
     assert bob.make(b"his", 50) == errno.EDQUOT
     assert bob.unlink(b"hers") == 0
     assert bob.make(b"his", 101) == errno.EDQUOT
+
+
+@pytest.mark.parametrize("name", [b"", b"user.a\0", b"user." + b"x" * 251], ids=["empty", "nul", "long"])
+def test_an_attribute_name_that_listxattr_cannot_return_is_refused(federation: TestFederation, name: bytes) -> None:
+    bob = Bob(federation, limited(federation.catalogs["alice"], quota_bytes=1000))
+    assert (bob.label(b"/safe", b"", name), bob.label(b"/safe", b"")) == (errno.EINVAL, 0)

@@ -243,7 +243,9 @@ class Batch:
 
     def _accept(self, change: Change) -> Refusal | None:
         """Take up a change that is allowed and fits, unless its version or the DataStore's limits forbid it."""
-        content = content_of(change.operation)
+        content, xattr = content_of(change.operation), change.operation.set_xattr
+        if b"\0" in xattr.name and not xattr.removed:  # not a rule of the tree: older entries may have such names
+            return "an extended attribute's name contains NUL", errno.EINVAL
         if not content.version_id:
             change.ClearField("layout")
         elif content.version_id in self._released:  # its chunks may be deleted everywhere
