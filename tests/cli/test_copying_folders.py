@@ -33,6 +33,7 @@ from collective.daemon.commands import fetch_file, get, local_tree, many_files, 
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
+from collective.transfer.api import path_changes
 from collective.wire.control_pb2 import EmptyTrashReply, EmptyTrashRequest
 
 YEAR_1601_NS = -11_644_473_600 * 10**9
@@ -971,3 +972,23 @@ def test_new_permissions_are_stored_in_an_append_only_datastore(library: Library
 def test_an_attribute_with_nul_in_its_name_is_left_out(tmp_path: Path) -> None:
     assert not get.set_xattrs(tmp_path, {b"user.a\0b": b"", b"user.rating": b"5"})
     assert os.getxattr(tmp_path, "user.rating") == b"5"
+
+
+@pytest.mark.parametrize("at_once", [2, 128])
+def test_a_restore_that_a_quota_stops_leaves_no_file_without_its_attributes(
+    library: Library, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at_once: int
+) -> None:
+    monkeypatch.setattr(path_changes, "OPERATIONS_AT_ONCE", at_once)
+    (album := tmp_path / "album").mkdir()
+    for name in "ab":
+        (album / name).write_bytes(bytes(1000))
+        os.setxattr(album / name, "user.tag", bytes(500))
+    library.run("put", album, "/media/")
+    library.run("rm", "-r", "/media/album")
+    library.run("datastore", "set", "/media", "--quota", "2800")
+    library.run("trash", "restore", "/media/album", fails=True)
+    assert library.run("ls", "/media/album").stdout.split() == ["a"]
+    library.run("datastore", "set", "/media", "--quota", "none")
+    library.run("trash", "restore", "/media/album")
+    library.run("get", "/media/album", tmp_path / "back")
+    assert [os.getxattr(tmp_path / "back" / name, "user.tag") for name in "ab"] == [bytes(500)] * 2

@@ -13,6 +13,7 @@ those rows with it, and does not apply them a second time.
 from __future__ import annotations
 
 import errno
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -165,6 +166,7 @@ class Batch:
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
         self._refusals = BatchRefusals()
+        self._xattr_bytes = Counter[int]()  # that compare-and-set changes bring, by inode
 
     def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
@@ -172,6 +174,9 @@ class Batch:
         ids = [one.operation.id.random for one in changes]
         absorbed = {id_ for (id_,) in self._writer.database.rows_in(query, self._domain, ids=ids)}
         self._read_versions([version for one in changes if (version := content_of(one.operation).version_id)])
+        for one in changes if self._compare_and_set else ():
+            if (xattr := one.operation.set_xattr).inode:
+                self._xattr_bytes[xattr.inode] += len(xattr.name) + len(xattr.value)
         outcomes, position = [], None
         for one in changes:
             operation, id_ = one.operation, one.operation.id
@@ -252,7 +257,8 @@ class Batch:
             return "that version was deleted for good", errno.ESTALE
         elif reason := self.place_version(change, content):
             return reason, errno.EINVAL
-        if (unwanted := self._rules.apply(change.operation, len(self._taken))) is not None:
+        xattr_bytes = self._xattr_bytes.get(change.operation.create.inode, 0)
+        if (unwanted := self._rules.apply(change.operation, len(self._taken), xattr_bytes)) is not None:
             return unwanted
         self._taken[change.operation.id.random] = change
         if change.HasField("layout"):

@@ -43,16 +43,17 @@ class StoreRules:
         )
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
-    def apply(self, operation: feed_pb2.TreeOperation, index: int) -> Refusal | None:
-        """Make a change in the view (`InodeTables.apply`) and count it; or why it may not, or cannot, be made."""
+    def apply(self, operation: feed_pb2.TreeOperation, index: int, xattr_bytes: int) -> Refusal | None:
+        """Make a change in the view (`InodeTables.apply`) and count it; or why it may not, or cannot, be made.
+        A new inode needs room for the `xattr_bytes` that follow: a repeated restore would skip it without them."""
         if self._append_only is not None and not self._append_only.allows(operation):
             return refusal(self._view.store), errno.EPERM
         if self._used is not None:
             member, more = self._growth(operation)
-            if more > 0 or operation.set_content.content.size_bytes > 0:
+            if (need := more + xattr_bytes) > 0 or operation.set_content.content.size_bytes > 0:
                 writer = self._writer
-                left = writer.earlier_by_member.quota_left(writer.reader, self._view.store, self._used, member, more)
-                if left is not None and left.refuses(max(0, more)):
+                left = writer.earlier_by_member.quota_left(writer.reader, self._view.store, self._used, member, need)
+                if left is not None and left.refuses(max(0, need)):
                     return left.message, errno.EDQUOT
             if operation.HasField("set_content"):
                 node = self._view.existing(operation.set_content.inode)

@@ -363,8 +363,16 @@ def _reply(
 
 
 def _parts(plan: Plan) -> deque[slice]:
-    """The plan in portions of one call and entry each, between which other changes are committed."""
-    return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
+    """The plan in portions of one call and entry each, between which other changes are committed. A portion grows
+    up to twice its size to keep an inode together with its extended attributes."""
+    parts, start = deque[slice](), 0
+    while start < len(plan.changes):
+        end, limit = start + OPERATIONS_AT_ONCE, min(start + 2 * OPERATIONS_AT_ONCE, len(plan.changes))
+        while end < limit and plan.changes[end].operation.HasField("set_xattr"):
+            end += 1
+        parts.append(slice(start, end))
+        start = end
+    return parts
 
 
 def _flush_before(request: control_pb2.CommitRequest) -> control_pb2.FlushMountsRequest:
