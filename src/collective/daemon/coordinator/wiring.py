@@ -112,7 +112,14 @@ class CoordinatorServices:
         federation = self._federation_service()
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(
-            catalog, writing.submit, writing.numbers, writing.uploads, address, self.taker, refusals=self.refusals
+            catalog,
+            writing.submit,
+            writing.numbers,
+            writing.uploads,
+            address,
+            self.taker,
+            refusals=self.refusals,
+            is_gossiping=self.gossip.is_running,
         )
         grants = GrantService(catalog, context.coordinators, address)
         reach = self._reach_service()

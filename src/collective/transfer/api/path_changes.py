@@ -61,6 +61,9 @@ class PathChangeService:
     """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
     """Why no other home will take what is stored here."""
+    is_gossiping: Callable[[], bool] = bool
+    """False in a command's own process, where no entries arrive."""
+    _synced: dict[bytes, int] = field(default_factory=dict)  # by DataStore, its owner's `life` at `_sync_once`
     _counting: asyncio.Lock = field(default_factory=asyncio.Lock)  # concurrent uploads share one count for a quota
 
     # ------------------------------------------------------------ contents
@@ -73,6 +76,7 @@ class PathChangeService:
         store, rest = self.catalog.reader.tree.datastore_at(request.path, owner)
         if not rest:
             raise Conflict(f"{path_text(request.path)} is a DataStore, not a file")
+        store = await self._sync_once(store)
         self._check_may_write(store, rest)
         await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner or "", open_files=True))
         find = self.catalog.reader.tree.find
@@ -124,6 +128,7 @@ class PathChangeService:
         request.id.writer = self.own_address.domain
         actor = str(actor_of(caller, self.own_address))
         store, rest = self._place(request)
+        store = await self._sync_once(store)
         for path in self._changed_paths(request, store, rest):
             self._check_may_write(store, path)
         if self.catalog.reader.has_change(request.id):
@@ -243,6 +248,18 @@ class PathChangeService:
         if is_unsettled or may_be_behind:
             _judge_found(request, plan, reply)
         return reply
+
+    async def _sync_once(self, store: DataStore) -> DataStore:
+        """Wait briefly for another owner's entries, once after each start of either home: the owner never judges what
+        a plan finds done already, or copies from. Returns the DataStore as it is then."""
+        if store.owner == self.own_address.domain or not store.readable or not self.is_gossiping():
+            return store
+        life = self.submit.outbox_sender.life
+        if store.feed_id not in self._synced or life(store) not in (0, self._synced[store.feed_id]):
+            await self.taker.await_head(store.owner, store.feed_id, ENTRY_SECONDS)
+            self._synced[store.feed_id] = life(store)
+            return self.catalog.reader.store(store.feed_id)
+        return store
 
     async def _catch_up(self, store: DataStore) -> bool:
         """Whether this home shows every change that was committed before the call."""

@@ -141,6 +141,9 @@ class GossipDriver:
         """The members that are connected and have no entries that this one lacks."""
         return frozenset(domain for domain, state in self.states().items() if state.connected and state.caught_up)
 
+    def is_running(self) -> bool:
+        return self._running is not None
+
     def life(self, domain: str) -> int:
         """A number that differs at each start of a member; 0 while it cannot be reached."""
         peer = self._engine.membership.peers.get(domain)

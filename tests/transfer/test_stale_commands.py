@@ -1,0 +1,48 @@
+"""Commands at a home whose database lacks changes."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from support.catalogs import commit_path, operation_id, put
+from support.writing import World
+
+from collective.catalog import datastores
+from collective.core.address import FederatedAddress
+from collective.transfer.api.path_changes import PathChangeService
+from collective.wire import control_pb2, feed_pb2
+
+
+@pytest.fixture
+def service(members: World) -> PathChangeService:
+    """bob's, who may change alice's /media/file."""
+    alice, bob = members.members["alice"].catalog, members.members["bob"]
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE], "bob@media.collective")
+    put(alice, b"/media/file", b"old")
+    members.flow()
+    taker = Mock(await_head=AsyncMock(side_effect=lambda *_: members.flow()))
+    uploads = Mock(begin=AsyncMock(return_value=control_pb2.BeginUploadReply()))
+    address = FederatedAddress("coord", bob.domain)
+    return PathChangeService(bob.catalog, bob.submit, bob.numbers, uploads, address, taker, is_gossiping=lambda: True)
+
+
+async def commit(service: PathChangeService, **change: Any) -> control_pb2.CommitReply:
+    return await service.commit(Mock(identity=None), control_pb2.CommitRequest(id=operation_id(), **change))
+
+
+async def test_the_first_put_sees_a_removal_that_this_home_missed(members: World, service: PathChangeService) -> None:
+    commit_path(members.members["alice"].catalog, operation_id(), control_pb2.RemovePath(path=b"/media/file"), "")
+    for _ in range(2):
+        reply = await service.begin_upload(Mock(), control_pb2.BeginUploadRequest(path=b"/media/file"))
+        assert not reply.current_inode
+    service.taker.await_head.assert_awaited_once()
+
+
+async def test_the_first_copy_takes_a_content_that_this_home_missed(members: World, service: PathChangeService) -> None:
+    await service.numbers.fill(service.catalog.reader.tree.datastore_at(b"/media")[0])
+    put(alice := members.members["alice"].catalog, b"/media/file", b"newer")
+    await commit(service, copy_path=control_pb2.CopyPath(source=b"/media/file", destination=b"/media/copy"))
+    assert alice.reader.tree.resolve(b"/media/copy").size_bytes == len(b"newer")
