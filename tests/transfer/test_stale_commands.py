@@ -11,6 +11,7 @@ from support.writing import World
 
 from collective.catalog import datastores
 from collective.core.address import FederatedAddress
+from collective.core.errors import NotFound
 from collective.transfer.api.path_changes import PathChangeService
 from collective.wire import control_pb2, feed_pb2
 
@@ -46,3 +47,13 @@ async def test_the_first_copy_takes_a_content_that_this_home_missed(members: Wor
     put(alice := members.members["alice"].catalog, b"/media/file", b"newer")
     await commit(service, copy_path=control_pb2.CopyPath(source=b"/media/file", destination=b"/media/copy"))
     assert alice.reader.tree.resolve(b"/media/copy").size_bytes == len(b"newer")
+
+
+async def test_a_command_says_that_it_went_on_without_a_mounts_changes(
+    service: PathChangeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service.submit.leases, "flush_mounts", AsyncMock(return_value="an upload is slow"))
+    reply = await commit(service, move_path=control_pb2.MovePath(source=b"/media/file", destination=b"/media/moved"))
+    assert "unsent changes" in " ".join(reply.notes)
+    with pytest.raises(NotFound, match="unsent changes"):
+        await commit(service, remove_path=control_pb2.RemovePath(path=b"/media/new"))

@@ -28,7 +28,7 @@ from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress
-from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named
 from collective.transfer.feeds.sync import EntryTaker
@@ -44,6 +44,7 @@ OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 CATCH_UP_SECONDS = 10.0  # `put --move` waits so long for the owner's entries, then keeps its sources
 NOTES_PER_REPLY = 20
+UNSENT = "a mount may have unsent changes there, which this command did not see; check with `collective pending`"
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 
 
@@ -147,8 +148,15 @@ class PathChangeService:
         for attempt in range(TRIES):
             try:
                 if self.submit.commits(store):
-                    return await self._commit_here(request, actor, is_flushed=is_flushed)
-                return await self._ask_owner(request, store, actor, is_flushed=is_flushed)
+                    reply = await self._commit_here(request, actor, is_flushed=is_flushed)
+                else:
+                    reply = await self._ask_owner(request, store, actor, is_flushed=is_flushed)
+                if not is_flushed and request.WhichOneof("change") in ("move_path", "remove_path"):
+                    reply.notes.append(UNSENT)
+                return reply
+            except NotFound as error:
+                error.hint = error.hint if is_flushed else UNSENT
+                raise
             except _NothingDone as missed:
                 if attempt == TRIES - 1:
                     raise Conflict(missed.message, behind or "it is being changed right now; try again") from None
