@@ -222,3 +222,13 @@ async def test_an_uploader_closes_while_its_uploads_fail(monkeypatch: pytest.Mon
     await began.wait()
     await uploader.close()
     assert [type(failure) for failure in await failures] == [Unreachable, Unreachable]
+
+
+async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -> None:
+    control, side, result = Mock(call=AsyncMock(side_effect=Full("quota"))), Mock(), put.PutResult()
+    side.reader.tree.resolve.return_value.size_bytes = 0
+    putting = put._Put(control, side, Mock(), "", put.PutOptions(), result, Progress(0, Mock()), None, 0)
+    await putting._commit([put._UploadedFile(Mock(source="film", size_bytes=10**9), control_pb2.PutFile(), 0)])
+    assert [name for name, _ in result.failures.errors] == ["film"]
+    with pytest.raises(Full):
+        await putting._commit([put._UploadedFile(Mock(size_bytes=100), control_pb2.PutFile(), 0)])

@@ -116,7 +116,7 @@ async def _begin(
         return await control.call(asked, control_pb2.BeginUploadReply)
     except Full:
         asked.needed_bytes = 0
-        asked.growth_bytes = max(0, sum(_growth_bytes(side.reader, file, asked.owner) for file in files))
+        asked.growth_bytes = max(0, sum(growth_bytes(side.reader, file, asked.owner) for file in files))
         plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
         planned = [(file.source, _as_before(plan, side.reader, file, asked.owner)) for file in files]
         with _reading(files[0].source):
@@ -125,7 +125,7 @@ async def _begin(
         return await control.call(asked, control_pb2.BeginUploadReply)
 
 
-def _growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
+def growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
     """How much larger a file is than what stands at its path."""
     try:
         return file.size_bytes - reader.tree.resolve(file.path, owner or None).size_bytes

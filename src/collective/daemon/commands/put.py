@@ -17,8 +17,9 @@ from pathlib import Path
 
 from collective.catalog import DataStore, Node
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound, Refused
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.core.sizes import MIB
 from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import (
@@ -30,7 +31,7 @@ from collective.daemon.commands.local_tree import (
     read_tree,
 )
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
-from collective.daemon.commands.portion_upload import PortionUpload, nodes_have, open_upload
+from collective.daemon.commands.portion_upload import PortionUpload, growth_bytes, nodes_have, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
@@ -44,7 +45,14 @@ FILES_AT_ONCE = 8  # of large files, or of groups of small ones
 FILES_TOGETHER = 64  # small ones: while some are on their way, others are encrypted
 LATER_PATIENCE_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
-ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused)
+LEAST_SKIPPED_BYTES = MIB  # where smaller files find no room, the DataStore is full and the run ends
+
+
+class TooLarge(Full):
+    """There is no room for one file, but there may be for smaller ones."""
+
+
+ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused, TooLarge)
 """Errors that do not keep the next file from being stored."""
 
 
@@ -54,6 +62,8 @@ class PutOptions:
     level_timeout_seconds: float = 0.0
     move: bool = False  # remove each source once it is stored
     skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
+    refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
+    """Filled by the run, for all its sources: by DataStore, the growth in bytes that found no room, and why."""
 
 
 @dataclass
@@ -249,12 +259,15 @@ class _Put:
         usual = await self.control.call(first, control_pb2.BeginUploadReply)
         if (self.options.level or usual.default_level) == "two":
             self.result.asked, self.result.insists = "two", self.options.level is not None
+        has_quota = self.store.limits.quota_bytes or self.store.limits.member_quotas
         async with asyncio.TaskGroup() as group:
             committing: asyncio.Task[None] | None = None
             ordered = files if self.removal is None else self.removal.in_order(files)
             for portion in portions(ordered, lambda file: file.size_bytes):
                 if committing is not None and self.removal is not None:
                     await committing  # no more than one portion lies twice on this disk
+                elif committing is not None and has_quota and portion[-1].size_bytes >= LEAST_SKIPPED_BYTES:
+                    await committing  # so that the quota refuses a file before its upload, not at its commit
                 ready = await self._encrypt(portion)
                 if committing is not None:
                     await committing
@@ -277,7 +290,7 @@ class _Put:
         self.progress.of_file()(sum(file.size_bytes for file in portion if file.path in outcomes))
         left = [file for file in portion if file.path not in outcomes]
         for _ in range(TICKETS_TRIED):
-            outcomes |= await self._encrypt_with_one_ticket(left)
+            outcomes |= await self._encrypt_what_fits(left)
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
                 break
         for file in portion:
@@ -302,6 +315,32 @@ class _Put:
                     if node and (node.size_bytes, node.mtime_ns) == stamp and self._reuse_content(put, node):
                         found.append(_UploadedFile(file, put, 0, is_unread=True))
         return found
+
+    async def _encrypt_what_fits(self, portion: list[LocalFile]) -> _Outcomes:
+        """Leave out the largest files until the rest has room. Later ones of that size are not tried: on full disks,
+        each would be read to its end to be refused. Raises: Full."""
+        skipped: _Outcomes = {}
+        while True:
+            skipped |= {file.path: error for file in portion if (error := self._too_large(file))}
+            portion = [file for file in portion if file.path not in skipped]
+            try:
+                return skipped | await self._encrypt_with_one_ticket(portion)
+            except Full as full:
+                if not self._refuse_largest(portion, full):
+                    raise
+
+    def _refuse_largest(self, files: list[LocalFile], error: Full) -> bool:
+        """Make the one that grows most `_too_large`; False if all are small."""
+        largest_bytes = max(growth_bytes(self.side.reader, file, self.owner) for file in files)
+        if is_large := largest_bytes >= LEAST_SKIPPED_BYTES:
+            self.options.refused[self.store.feed_id] = largest_bytes, error.bare()
+        return is_large
+
+    def _too_large(self, file: LocalFile) -> TooLarge | None:
+        limit_bytes, why = self.options.refused.get(self.store.feed_id, (0, None))
+        if why and file.size_bytes >= limit_bytes and growth_bytes(self.side.reader, file, self.owner) >= limit_bytes:
+            return TooLarge(f"no room for {file.source}: {why.message}", why.hint)
+        return None
 
     async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
         """What became of each file. Refused: the node does not take the ticket any more."""
@@ -440,6 +479,11 @@ class _Put:
                     await self._commit([one])
             else:
                 self._fail(ready[0].file, error)
+            return
+        except Full as error:  # the owner's count is ahead of this home's. Of several files, some may be stored
+            if len(ready) > 1 or not self._refuse_largest([file := ready[0].file], error):
+                raise
+            self._fail(file, self._too_large(file) or error)
             return
         self._stored.append(
             _CommittedBatch(reply, [one.put.content.version_id for one in ready if one.put.content.version_id])

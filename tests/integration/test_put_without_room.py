@@ -1,0 +1,32 @@
+"""`put` goes on after a file that is too large, and ends where small files find no room."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from support.homes import Federation
+
+
+@pytest.mark.parametrize(("storage", "quota"), [("2GB", "3MB"), ("3MB", "none")], ids=["quota", "disk"])
+def test_files_that_fit_are_stored(federation: Federation, tmp_path: Path, storage: str, quota: str) -> None:
+    alice = federation.found(storage=storage)
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "set", "/media", "--quota", quota)
+    (album := tmp_path / "album").mkdir()
+    for name, size_bytes in {"a": 10_000, "b": 5_000_000, "c": 4_000_000, "d": 1_100_000}.items():
+        (album / name).write_bytes(os.urandom(size_bytes))
+    os.link(album / "b", album / "e")
+    (last := tmp_path / "last").touch()
+    moved = alice.run("put", "--move", "--json", album, last, "/media/")
+    assert sorted(alice.ok("ls", "-R", "/media").out.split()) == ["album/", "album/a", "album/d", "last"]
+    assert (moved.code, sorted(moved.json["failed"])) == (1, [str(album / name) for name in "bce"])
+    assert sorted(os.listdir(album)) == list("bce")
+
+    for number in range(4):
+        (album / str(number)).write_bytes(os.urandom(900_000))
+    last.write_text("not reached")
+    assert alice.run("put", "--move", album, last, "/media/").code == 1
+    assert last.exists()
