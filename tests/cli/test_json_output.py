@@ -33,6 +33,11 @@ def test_discarding_prints_how_many(home: Path, monkeypatch: pytest.MonkeyPatch)
     assert printed(home, "pending", "--discard", "3,4") == {"discarded": 2}
 
 
+def test_pending_counts_what_a_mount_is_sending(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "read_unsent", lambda mounts: [versions.UnsentJournal(mounted=True, changes=7)])
+    assert printed(home, "pending") == {"pending": [], "on_the_way": 7}
+
+
 def test_a_request_to_join_prints_its_file(tmp_path: Path) -> None:
     file, home = tmp_path / "bob.request", tmp_path / "bob"
     document = printed(home, "federation", "join", "--request", file, "--member", "bob")

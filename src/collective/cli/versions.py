@@ -165,7 +165,8 @@ def pending(
         journals = [_only(journal, numbers) for journal in journals if discardable(journal).intersection(numbers)]
         _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
     unsent = [row for journal in journals for row in _unsent_dicts(journal)]
-    print_result({"pending": [*(_change_dict(change) for change in changes), *unsent]})
+    under_way = sum(journal.changes for journal in unsent_journals if not journal.reason)
+    print_result({"pending": [*(_change_dict(change) for change in changes), *unsent], "on_the_way": under_way})
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = change.path.decode(errors="backslashreplace")
@@ -173,7 +174,6 @@ def pending(
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
-        under_way = sum(journal.changes for journal in unsent_journals)
         on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
         say("Nothing would be discarded." if discarded else f"Nothing is held up.{on_the_way}")
 
