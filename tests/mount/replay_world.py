@@ -147,14 +147,14 @@ class Mount:
         self.replay.change(self.world.store_id, operation, of_directory=stat.S_ISDIR(mode))
         return number
 
-    def rename(self, number: int, old: bytes, new: bytes, replaced: int = 0) -> None:
+    def rename(self, number: int, old: bytes, new: bytes, replaced: int = 0, *, of_directory: bool = False) -> None:
         operation = self.operation()
         operation.rename.CopyFrom(
             feed_pb2.Rename(
                 inode=number, from_parent=ROOT, from_name=old, to_parent=ROOT, to_name=new, replaced_inode=replaced
             )
         )
-        self.replay.change(self.world.store_id, operation)
+        self.replay.change(self.world.store_id, operation, of_directory=of_directory)
 
     def unlink(self, number: int, name: bytes) -> None:
         operation = self.operation()

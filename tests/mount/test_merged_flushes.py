@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import stat
 from contextlib import suppress
 
 import pytest
-from replay_world import Mount, World, changes, held_uploads, mounted, replayed, until
+from replay_world import ROOT, Mount, World, changes, held_uploads, mounted, replayed, until
 
 from collective.core.errors import Refused, Unreachable
 from collective.mount.writeback import file_flushes, send_queue
@@ -186,3 +187,29 @@ async def test_many_files_that_are_saved_twice_share_batches(world: World, stric
         assert marked <= ({b"tag"} if strict_for or names[-1] + b".done" in files else {b"v1", b"tag"})
     assert list(seen[-1].values()).count(b"tag") == len(names)
     assert strict_for or len(seen) < len(names)
+
+
+async def test_the_rename_of_a_folder_overtakes_no_second_content(world: World) -> None:
+    """Programs publish a complete folder by renaming it."""
+    tracks = [b"%d" % number for number in range(2 * file_flushes.SECOND_CONTENTS_IN_ORDER)]
+    published = set()
+
+    async def look(place: str) -> None:
+        for name, _ in world.catalog.reader.tree.list(world.ino(ROOT)):
+            if name.endswith(b".done"):
+                published.update(world.read(track, albums[name[:1]]) for track in tracks)
+
+    async with mounted(world, world.committer(look)) as mount:
+        albums = {name: mount.create(name, mode=stat.S_IFDIR | 0o755) for name in (b"a", b"b")}
+        files = {album: [mount.create(track, album) for track in tracks] for album in albums.values()}
+        await mount.replay.wait()
+        for name, album in albums.items():
+            for number in files[album]:
+                mount.opened(number)
+                await mount.write(number, 0, b"v1")
+                mount.closed(number)
+                await add_tag(mount, number)
+            mount.rename(album, name, name + b".done", of_directory=True)
+        await mount.replay.wait()
+    assert published == {b"tag"}
+    assert len(mount.committer.batches) < len(tracks)

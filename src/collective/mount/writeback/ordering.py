@@ -238,8 +238,12 @@ class Schedule:
 
     @contextmanager
     def passing(self, tickets: Iterable[int]) -> Iterator[None]:
-        """What is taken inside may overtake these contents, except those for which a change of names waits."""
+        """What is taken inside may overtake these contents, except those for which a change of names waits. The move
+        of a directory overtakes none: it may publish them. `tickets` are in ascending order."""
         passed = [ticket for ticket in tickets if self.holds(ticket) and not self._delays_names(ticket)]
+        if passed and self._alone.get(ALL_DIRECTORIES, 0) > passed[0]:
+            move = next(ticket for ticket, keys in self.items() if ticket > passed[0] and ALL_DIRECTORIES in keys.alone)
+            passed = [ticket for ticket in passed if ticket < move][:-1]
         for ticket in passed:
             self.let_pass(ticket)
         yield
