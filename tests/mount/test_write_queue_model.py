@@ -250,6 +250,44 @@ def test_links_to_new_files_and_creates_after_an_unlink_wait_for_no_commit(tmp_p
     play(tmp_path, story)
 
 
+@pytest.mark.parametrize(("call", "seconds"), [("mkdir", RESERVED_SECONDS - 2), ("link", 4), ("create again", 4)])
+def test_a_reserved_name_passes_a_stalled_upload(tmp_path: Path, call: str, seconds: float) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            old = await append(mount, entry := (top(mount), b"old"), b"old")
+            await drained(homes, mount)
+            homes.lag_seconds["upload"] = 1e6
+            await append(mount, (top(mount), b"film"), b"x" * 5000)
+            if call == "link":
+                await mount.files.link(old.ino, top(mount), b"lock")
+            elif call == "mkdir":
+                await mount.files.make(top(mount), b"lock", folder())
+            else:
+                await mount.files.unlink(*entry)
+                await append(mount, entry, b"new", os.O_EXCL)
+            assert len(homes.alice.commits.reservations) == 1
+            await asyncio.sleep(seconds)
+            assert not len(homes.alice.commits.reservations)
+
+    play(tmp_path, story)
+
+
+def test_the_next_holder_of_a_lock_sees_what_the_last_one_wrote(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        async with homes.bob.mounted(tmp_path / "his") as his:
+            await homes.bob.writer_thread.acquire()  # no entry is applied
+            async with homes.alice.mounted(tmp_path / "hers") as hers:
+                await hers.files.make(top(hers), b"lock", folder())
+                await append(hers, (top(hers), b"counter"), b"1")
+                await hers.files.rmdir(top(hers), b"lock")
+                await hers.settled()
+            asyncio.get_running_loop().call_later(0.5, homes.bob.writer_thread.release)
+            await his.files.make(top(his), b"lock", folder())
+            assert await read_all(his, his.files.lookup(top(his), b"counter").ino) == b"1"
+
+    play(tmp_path, story)
+
+
 def test_a_new_folder_stays_visible_when_an_unsent_file_is_removed(tmp_path: Path) -> None:
     async def story(homes: Homes) -> None:
         homes.away_until["reservations"] = math.inf

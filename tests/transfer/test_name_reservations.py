@@ -235,6 +235,18 @@ async def test_a_right_on_a_folder_reserves_names_only_there(members: World, own
     assert await owner.submit(carol, album, inner) == [("APPLIED", 0)] * 2
 
 
+async def test_a_name_that_another_member_has_just_removed_is_not_reserved(members: World, owner: Owner) -> None:
+    bob, carol, store = members.members["bob"], members.members["carol"], owner.media.feed_id
+    datastores.grant(owner.alice.catalog.writer, b"/media", [feed_pb2.WRITE], "carol@media.collective")
+    members.flow()
+    his, hers = await bob.make(store, b"lock"), await carol.make(store, b"lock")
+    await owner.submit(bob, his, bob.change(unlink={"parent": 1, "name": b"lock", "inode": his.operation.create.inode}))
+    assert not owner.reserve(carol, hers)
+    assert not owner.taken
+    assert not owner.alice.submit.reservations.is_handed_over(store, hers.operation, SYSTEM.monotonic() + 60)
+    assert owner.reserve(bob, await bob.make(store, b"lock"))
+
+
 async def test_a_name_that_is_given_up_is_free(members: World, owner: Owner) -> None:
     bob = members.members["bob"]
     first, second = [await bob.make(owner.media.feed_id, b"name") for _ in range(2)]

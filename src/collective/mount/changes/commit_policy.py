@@ -14,6 +14,7 @@ between the check, the journal's record and the change of the view, so the tree 
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from collections.abc import Callable, Sequence
@@ -30,6 +31,8 @@ from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Committer
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2, submit_pb2
+
+ENTRY_POLLS, ENTRY_POLL_SECONDS = 200, 0.005  # an entry follows the owner's answer at once, unless the line fails
 
 Planned = tuple[feed_pb2.TreeOperation, bool] | None
 """The operation, and whether it makes, moves or removes a directory; None: there is nothing to do."""
@@ -162,7 +165,16 @@ class Commits:
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if store.owner != self._own_domain:
             self._view.committed.show(store, operation, of_directory=of_directory)
+            if not operation.HasField("rename"):
+                await self._await_entry(operation)
         return operation
+
+    async def _await_entry(self, operation: feed_pb2.TreeOperation) -> None:
+        """Wait briefly until this home has all that was committed before: the new name may be a lock."""
+        for _ in range(ENTRY_POLLS):
+            if self._view.is_applied(operation.id):
+                return
+            await asyncio.sleep(ENTRY_POLL_SECONDS)
 
 
 def _moves_folder_elsewhere(planned: tuple[feed_pb2.TreeOperation, bool]) -> bool:

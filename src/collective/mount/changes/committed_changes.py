@@ -1,6 +1,6 @@
 """Changes that another member, their owner, has committed, and that this home's database does not show yet.
 
-A program that makes a folder there waits for the owner alone: the mount shows the folder from memory, until the
+A program that moves a folder there waits for the owner alone: the mount shows the change from memory, until the
 coordinator has noted it in the database, or its entry has arrived. Meanwhile the journal has the change too, since
 later records may build on it: after a crash the next mount shows it and sends it again, which the owner ignores.
 """

@@ -660,6 +660,7 @@ class WriteBack:
         for queue in self._queues.values():
             is_stuck = queue.is_idle and not self._contents.is_uploading(queue)
             queue.pass_contents(0.0 if is_stuck else HOLD_SECONDS)
+            queue.expedite_reserved()
         if now >= self._next_sync or self.journal.gains_by_sync:
             self._next_sync = now + SYNC_SECONDS
             self._contents.retry_damaged()

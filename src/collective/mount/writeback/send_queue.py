@@ -51,6 +51,7 @@ ROOM_CHECK_SECONDS = 0.1
 LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
+RESERVED_HOLD_SECONDS = 10.0  # of a create whose name is reserved: that ends after 15
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
 THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
 FULL_SECONDS = 25.0  # as for room in the journal
@@ -75,6 +76,7 @@ class QueuedChange:
     in_doubt: bool = False  # it was submitted before it came into this queue, and may be committed
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
+    hold_seconds: float = math.inf  # how long earlier contents may hold it, if its name is reserved
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
     vacated: tuple[int, bytes] | None = None  # (parent, name): its source, if it is a cancelled replacing rename
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
@@ -160,6 +162,9 @@ class StoreQueue:
         """As `add`, of the journal's record `seq`."""
         change = submit_pb2.StagedOperation(operation=operation, promised=promised)
         item = QueuedChange([seq], change, of_directory=of_directory, in_doubt=in_doubt, operation_seq=seq)
+        if promised:  # a link is often a lock, and others may be about to save under a name that they still see
+            is_urgent = operation.HasField("link") or self.last_unlink((operation.create.parent, operation.create.name))
+            item.hold_seconds = PATIENCE_SECONDS if is_urgent else RESERVED_HOLD_SECONDS
         self._index(item)
         self.add(item, keys_of(operation, of_directory=of_directory))
         if operation.HasField("unlink") or operation.rename.replaced_inode:
@@ -177,6 +182,13 @@ class StoreQueue:
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
         self._notify_sender()
+
+    def expedite_reserved(self) -> None:
+        """Go on past the contents that would hold an operation until the reservation of its name has ended."""
+        if self.schedule.first_holding:
+            now = asyncio.get_running_loop().time()
+            due = (ticket for ticket, item in self._items.items() if item.added_at + item.hold_seconds <= now)
+            self.pass_contents(0.0, max(due, default=0))
 
     def make_ready(self, item: QueuedChange) -> None:
         """`item.change` is what it shall be."""

@@ -377,6 +377,7 @@ class CommitService:
                     reserved=reserved,
                 )
 
+        self.reservations.note_removals(store_id, operations, self.catalog.clock.monotonic())
         with self.reservations.committing(store_id, operations) as reserved:
             outcomes, position = await self.catalog.write(commit)
         if position is not None:

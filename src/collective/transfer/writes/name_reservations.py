@@ -11,12 +11,15 @@ Until then nothing else is put under that name (`committing`), and no mount gets
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from collective.catalog.commit.preconditions import ReservedNames, new_name
+from collective.catalog.commit.preconditions import ReservedNames, named_places, new_name
+from collective.core.address import MAX_NAME_BYTES
+from collective.core.bounded_map import BoundedMap
 from collective.transfer.writes.lease_table import Directory, LeaseTable
 from collective.wire import feed_pb2, submit_pb2
 
@@ -25,6 +28,9 @@ RESERVED_SECONDS = 15.0
 when the other home is gone."""
 
 NAMES_PER_MEMBER = 1024  # a member whose line takes longer for so many creates the next ones by compare-and-set changes
+
+RELEASED_SECONDS = 10.0  # by then the entry of a removal has reached the other homes
+RELEASED_NAMES = 4096
 
 
 @dataclass(frozen=True)
@@ -50,6 +56,7 @@ class NameReservations:
         self._made: dict[Directory, str] = {}  # inodes on their way -> their writer
         self._counts: Counter[str] = Counter()
         self._committing: set[tuple[bytes, tuple[int, bytes]]] = set()
+        self._released = BoundedMap[tuple[bytes, tuple[int, bytes]], tuple[str, float]](RELEASED_NAMES)  # writer, time
 
     def __len__(self) -> int:
         return len(self._reservations)
@@ -79,6 +86,19 @@ class NameReservations:
         """Whether the name that the operation makes is reserved for another one."""
         holder = self._holders.get((store_id, new_name(operation) or (0, b"")))
         return holder not in (None, (operation.id.writer, operation.id.random))
+
+    def note_removals(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], now: float) -> None:
+        """Remember the names that a commit unlinks or renames away."""
+        for operation in (change.operation for change in operations):
+            if operation.WhichOneof("change") in ("unlink", "rename"):
+                parent, name = named_places(operation)[0]
+                self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = operation.id.writer, now
+
+    def is_handed_over(self, store_id: bytes, operation: feed_pb2.TreeOperation, now: float) -> bool:
+        """Whether another member has just removed the name. It may be a lock, whose next holder has to see what the
+        last one wrote: a mount waits for that after a compare-and-set, not after a reservation."""
+        writer, removed_at = self._released.get((store_id, new_name(operation) or (0, b"")), ("", -math.inf))
+        return writer != operation.id.writer and now < removed_at + RELEASED_SECONDS
 
     def end(self, writer: str, random: bytes) -> None:
         """The operation with that id is committed, given up or too late. May be repeated."""

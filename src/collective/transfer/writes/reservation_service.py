@@ -57,6 +57,8 @@ class ReservationService:
         if reservations.is_taken(store_id, operation):
             return submit_pb2.ReserveNameReply(taken=True)
         now = self._clock.monotonic()
+        if reservations.is_handed_over(store_id, operation, now):
+            return submit_pb2.ReserveNameReply()
         granted = self._is_free(member, view, request) and reservations.reserve(store_id, operation, now)
         if granted and self._timer is None:
             self._end_old()
