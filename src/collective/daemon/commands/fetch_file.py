@@ -19,6 +19,7 @@ from collective.catalog import Inline, Node
 from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
+from collective.core.address import MAX_NAME_BYTES
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.tasks import finish_in_thread
@@ -26,7 +27,6 @@ from collective.daemon.commands.local_tree import own_xattrs
 from collective.transfer.content.download import Fetcher
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
-NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 OWN_BITS = stat.S_IRUSR | stat.S_IWUSR
 STDOUT = 1
@@ -117,11 +117,11 @@ def looks_partial(path: Path) -> bool:
 
 def _partial_name(target: Path, ending: str) -> Path:
     """The hidden name beside `target` under which it is made; one that would be too long is cut and distinguished."""
-    room = NAME_BYTES - len(os.fsencode(f".{ending}"))
+    room = MAX_NAME_BYTES - len(os.fsencode(f".{ending}"))
     name = target.name
     if len(os.fsencode(name)) > room:
         ending = f"~{blake3(os.fsencode(name)).hexdigest(4)}{ending}"
-        while len(os.fsencode(f".{name}{ending}")) > NAME_BYTES:
+        while len(os.fsencode(f".{name}{ending}")) > MAX_NAME_BYTES:
             name = name[:-1]  # whole characters: some file systems take nothing but valid UTF-8
     return target.with_name(f".{name}{ending}")
 

@@ -14,6 +14,7 @@ from typing import Protocol
 
 from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.core.address import MAX_NAME_BYTES
 from collective.core.errors import NotFound
 from collective.mount.changes.commit_policy import Commits, Planned
 from collective.mount.changes.leases import DirectoryKey, Leases
@@ -34,7 +35,6 @@ from collective.mount.writeback.flush import expect_content
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
 
-MAXIMUM_NAME_BYTES = 255
 MAXIMUM_TARGET_BYTES = 4095
 SEEN_POLLS = 200
 SHOWN_POLL_SECONDS = 0.01  # between two looks whether a compare-and-set change is in the database
@@ -319,7 +319,7 @@ class TreeChanges:
     def _standing(self, parent_ino: int, name: bytes) -> Node | None:
         """The node that has the name now. Raises: NotFound, where another mount or home has removed the folder."""
         self._directory(parent_ino)
-        if len(name) > MAXIMUM_NAME_BYTES:
+        if len(name) > MAX_NAME_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a name has 255 bytes at most")
         try:
             return self._view.lookup(parent_ino, name)

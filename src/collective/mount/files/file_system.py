@@ -15,6 +15,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 from collective.catalog.models import Node
+from collective.core.address import MAX_NAME_BYTES
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
@@ -25,7 +26,6 @@ from collective.mount.files.open_files import OpenedFile, OpenFiles
 from collective.mount.files.prefetch import has_chunks
 from collective.mount.library_interface import Names, Space
 
-MAXIMUM_NAME_BYTES = 255
 INVALIDATION_ROUNDS = 3  # for one open: a file may change all the time
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -124,7 +124,7 @@ class FileSystem:
             return self.getattr(parent_ino)
         if name == b"..":
             return self.getattr(self._view.parent(parent_ino))
-        if len(name) > MAXIMUM_NAME_BYTES:
+        if len(name) > MAX_NAME_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a name has 255 bytes at most")
         self.listings.looked_up(parent_ino, name)
         node = self._view.lookup(parent_ino, name)
