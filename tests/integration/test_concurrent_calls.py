@@ -19,6 +19,8 @@ from zlib import crc32
 import pytest
 from support.homes import Federation, Home, is_shown, wait_for
 
+from collective.core.file_locks import is_locked
+
 THREADS = 5
 ROUND_SECONDS = 2.0
 ROUNDS = int(os.environ.get("COLLECTIVE_TEST_ROUNDS", "30"))
@@ -89,9 +91,8 @@ class Program:
 
     def folders(self) -> None:
         one, other = (self.top / name for name in self.random.sample(FOLDERS, 2))
-        self.random.choice([os.mkdir, os.mkdir, os.rmdir, os.listdir, os.utime, lambda one: self.rename(one, other)])(
-            one
-        )
+        calls = [os.mkdir, os.mkdir, os.rmdir, os.listdir, os.utime, lambda one: self.rename(one, other)]
+        self.random.choice(calls)(one)
 
     def attributes(self, handle: int = 0) -> None:
         file, number = handle or self.path(), self.random.randrange(64)
@@ -222,13 +223,13 @@ def test_concurrent_calls_in_one_mount(federation: Federation, tmp_path: Path, i
         if seed % 2:
             record = max((writer.path / "mounts").glob("*.json"), key=os.path.getmtime)
             os.kill(json.loads(record.read_text())["pid"], signal.SIGKILL)
-            time.sleep(0.2)
+            wait_for(lambda record=record: not is_locked(record.with_suffix(".lock")), "the mount to end")
             mount(writer)
             assert tree(here) == expected
         (tops[0] / f"{seed}.done").mkdir()
         wait_for((tops[1] / f"{seed}.done").exists, "the last change", 100)
         wait_for(lambda: not any(writer.ok("pending", "--json").json.values()), "the changes to be sent", 100)
-        with suppress(AssertionError):
+        with suppress(AssertionError):  # the assertion below shows the difference
             wait_for(lambda there=there, expected=expected: tree(there) == expected, "the other home")
         assert tree(here) == tree(there) == expected
         assert not alice.status()["conflicts"]
