@@ -215,7 +215,6 @@ class WriteBack:
         return seq
 
     def queued_unlink(self, store_id: bytes, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
-        """The last queued change of a (parent, name), if it is an unlink."""
         return self._queue(store_id).last_unlink(place)
 
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:

@@ -184,7 +184,7 @@ class StoreQueue:
         self._notify_sender()
 
     def expedite_reserved(self) -> None:
-        """Go on past the contents that would hold an operation until the reservation of its name has ended."""
+        """Let operations with reserved names overtake slow uploads, so that they arrive before the reservations end."""
         if self.schedule.first_holding:
             now = asyncio.get_running_loop().time()
             due = (ticket for ticket, item in self._items.items() if item.added_at + item.hold_seconds <= now)
@@ -206,6 +206,7 @@ class StoreQueue:
         return [item.ticket for item in self._by_inode.get(number, ()) if unlinked_by(item.operation) == number]
 
     def last_unlink(self, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
+        """The last queued change of a (parent, name), if it is an unlink."""
         for ticket in self.schedule.concerning(Keys((place,))):
             item = self._items[ticket]
             if item.change is not None and (item.operation.unlink.parent, item.operation.unlink.name) == place:
