@@ -30,3 +30,15 @@ def test_files_that_fit_are_stored(federation: Federation, tmp_path: Path, stora
     last.write_text("not reached")
     assert alice.run("put", "--move", album, last, "/media/").code == 1
     assert last.exists()
+
+
+def test_of_equally_large_files_those_that_fit_are_stored(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found()
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "set", "/media", "--quota", "3MB")
+    (volumes := tmp_path / "volumes").mkdir()
+    for name in "abcd":
+        (volumes / name).write_bytes(os.urandom(1_100_000))
+    assert alice.run("put", volumes, "/media").code == 1
+    assert alice.ok("ls", "/media").out.split() == ["a", "b"]

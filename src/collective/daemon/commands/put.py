@@ -319,22 +319,21 @@ class _Put:
     async def _encrypt_what_fits(self, portion: list[LocalFile]) -> _Outcomes:
         """Leave out the largest files until the rest has room. Later ones of that size are not tried: on full disks,
         each would be read to its end to be refused. Raises: Full."""
-        skipped: _Outcomes = {}
+        skipped: _Outcomes = {file.path: error for file in portion if (error := self._too_large(file))}
         while True:
-            skipped |= {file.path: error for file in portion if (error := self._too_large(file))}
             portion = [file for file in portion if file.path not in skipped]
             try:
                 return skipped | await self._encrypt_with_one_ticket(portion)
             except Full as full:
-                if not self._refuse_largest(portion, full):
-                    raise
+                largest = max(reversed(portion), key=lambda file: growth_bytes(self.side.reader, file, self.owner))
+                skipped[largest.path] = self._refuse(largest, full)
 
-    def _refuse_largest(self, files: list[LocalFile], error: Full) -> bool:
-        """Make the one that grows most `_too_large`; False if all are small."""
-        largest_bytes = max(growth_bytes(self.side.reader, file, self.owner) for file in files)
-        if is_large := largest_bytes >= LEAST_SKIPPED_BYTES:
-            self.options.refused[self.store.feed_id] = largest_bytes, error.bare()
-        return is_large
+    def _refuse(self, file: LocalFile, error: Full) -> Full:
+        """Make a file `_too_large`, and return why. Raises: `error` if it grows only a little."""
+        if (needed_bytes := growth_bytes(self.side.reader, file, self.owner)) < LEAST_SKIPPED_BYTES:
+            raise error
+        self.options.refused[self.store.feed_id] = needed_bytes, error.bare()
+        return self._too_large(file) or error
 
     def _too_large(self, file: LocalFile) -> TooLarge | None:
         limit_bytes, why = self.options.refused.get(self.store.feed_id, (0, None))
@@ -481,9 +480,9 @@ class _Put:
                 self._fail(ready[0].file, error)
             return
         except Full as error:  # the owner's count is ahead of this home's. Of several files, some may be stored
-            if len(ready) > 1 or not self._refuse_largest([file := ready[0].file], error):
+            if len(ready) > 1:
                 raise
-            self._fail(file, self._too_large(file) or error)
+            self._fail(ready[0].file, self._refuse(ready[0].file, error))
             return
         self._stored.append(
             _CommittedBatch(reply, [one.put.content.version_id for one in ready if one.put.content.version_id])
