@@ -992,3 +992,22 @@ def test_a_restore_that_a_quota_stops_leaves_no_file_without_its_attributes(
     library.run("trash", "restore", "/media/album")
     library.run("get", "/media/album", tmp_path / "back")
     assert [os.getxattr(tmp_path / "back" / name, "user.tag") for name in "ab"] == [bytes(500)] * 2
+
+
+@pytest.mark.parametrize("others", ["between", "before", "failing"])
+def test_a_changed_file_with_hard_links_keeps_its_versions(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch, others: str
+) -> None:
+    """Wherever its names are in the listing, and also when another file of their commit fails."""
+    monkeypatch.setattr(many_files, "PORTION_FILES", 4)
+    (source / "c").write_text("first")
+    os.link(source / "c", source / "z")
+    for name in {"between": "defghijk", "before": "ab", "failing": "a"}[others]:
+        (source / name).touch()
+    library.run("put", source, "/media/in")
+    (source / "c").write_text("second")
+    if others == "failing":
+        (source / "a").unlink()
+        (source / "a").mkdir()
+    library.run("put", source, "/media/in", fails=others == "failing")
+    assert len(library.told("versions", "/media/in/c")["versions"]) == 2

@@ -11,7 +11,7 @@ from support.homes import wait_for
 
 from collective.core.errors import Conflict, Refused
 from collective.daemon.commands import local_tree, source_removal
-from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree
+from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree, with_links_together
 from collective.daemon.commands.many_files import PORTION_BYTES, Failures, LeftOut, portions
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.home_folder import HomeFolder
@@ -191,6 +191,6 @@ def test_a_file_whose_hard_link_was_moved_before_it_is_removed(files: dict[str, 
 
 def test_the_names_of_a_large_file_are_moved_together(files: dict[str, LocalFile]) -> None:
     """Else a library with hard links to its downloads needs its space twice."""
-    ordered = SourceRemoval(LeftOut()).in_order(list(files.values()))
+    ordered = with_links_together(list(files.values()))
     *_, last = portions(ordered, lambda file: file.size_bytes * PORTION_BYTES)
     assert [file.source.name for file in last] == ["other-name", "still"]

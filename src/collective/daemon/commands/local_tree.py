@@ -9,7 +9,8 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -132,6 +133,20 @@ def _inside(
             yield LocalFile(source, path, status, first if first != path else b"")
         else:
             yield LocalFile(source, path, status)
+
+
+def with_links_together(files: Sequence[LocalFile]) -> Iterator[LocalFile]:
+    """The order in which to store them. The names of a file follow each other: only a commit with all of them makes a
+    new version of it, and in a move only the last one frees its space. Such files come when all folders are there."""
+    links: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
+    for file in files:
+        if file.same_file:
+            links[file.same_file].append((file.source_text, file.path))
+    yield from (file for file in files if not file.same_file and file.path not in links)
+    for first in (file for file in files if file.path in links):
+        yield first
+        for source, path in links.pop(first.path):
+            yield LocalFile(source, path, first.status, first.path)
 
 
 def _present_status(file: LocalFile) -> os.stat_result:

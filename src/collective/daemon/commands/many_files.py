@@ -17,13 +17,16 @@ Advance = Callable[[int, int], None]
 """(bytes done, bytes in all)"""
 
 
-def portions(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
+def portions(
+    items: Iterable[Item], size_of: Callable[[Item], int], is_attached: Callable[[Item], bool] = lambda item: False
+) -> Iterator[list[Item]]:
     """The items in order, in lists of so many files and bytes that they can be under way together. Items
-    without bytes, such as a large file's hard links, go with the item before them."""
+    without bytes, such as a large file's hard links, go with the item before them. A list grows to twice
+    the usual number to keep an item that `is_attached` with the one before."""
     portion: list[Item] = []
     size = 0
     for item in items:
-        if len(portion) >= PORTION_FILES or (size >= PORTION_BYTES and size_of(item)):
+        if len(portion) >= PORTION_FILES * (2 if is_attached(item) else 1) or (size >= PORTION_BYTES and size_of(item)):
             yield portion
             portion, size = [], 0
         portion.append(item)

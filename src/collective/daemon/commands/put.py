@@ -13,6 +13,7 @@ import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
 
 from collective.catalog import DataStore, Node
@@ -29,6 +30,7 @@ from collective.daemon.commands.local_tree import (
     judge_own_folders,
     read_small,
     read_tree,
+    with_links_together,
 )
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.commands.portion_upload import PortionUpload, growth_bytes, nodes_have, open_upload
@@ -253,6 +255,8 @@ class _Put:
     async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
         self._linked = {file.same_file for file in files}
+        if self.removal is not None:
+            self.removal.expect(files)
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
@@ -262,11 +266,12 @@ class _Put:
         has_quota = self.store.limits.quota_bytes or self.store.limits.member_quotas
         async with asyncio.TaskGroup() as group:
             committing: asyncio.Task[None] | None = None
-            ordered = files if self.removal is None else self.removal.in_order(files)
-            for portion in portions(ordered, lambda file: file.size_bytes):
+            ordered = with_links_together(files)
+            for portion in portions(ordered, lambda file: file.size_bytes, lambda file: bool(file.same_file)):
+                has_large = any(file.size_bytes >= LEAST_SKIPPED_BYTES for file in portion)
                 if committing is not None and self.removal is not None:
                     await committing  # no more than one portion lies twice on this disk
-                elif committing is not None and has_quota and portion[-1].size_bytes >= LEAST_SKIPPED_BYTES:
+                elif committing is not None and has_quota and has_large:
                     await committing  # so that the quota refuses a file before its upload, not at its commit
                 ready = await self._encrypt(portion)
                 if committing is not None:
@@ -474,8 +479,9 @@ class _Put:
             if error.hint == SEND_AGAIN and not is_sent_again:
                 await self._commit(await self._encrypt([one.file for one in ready]), is_sent_again=True)
             elif len(ready) > 1:
-                for one in ready:
-                    await self._commit([one])
+                by_file = [list(names) for _, names in groupby(ready, lambda one: one.file.same_file or one.file.path)]
+                for some in by_file if len(by_file) > 1 else [[one] for one in ready]:
+                    await self._commit(some)
             else:
                 self._fail(ready[0].file, error)
             return

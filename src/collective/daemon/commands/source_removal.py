@@ -16,7 +16,7 @@ import secrets
 import signal
 import stat
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -49,19 +49,9 @@ class SourceRemoval:
         self.removed = 0
         self.kept = 0
 
-    def in_order(self, files: Sequence[LocalFile]) -> Iterator[LocalFile]:
-        """The order in which to store them. The names of a file follow each other, since only the last one frees its
-        space; such files come at the end, when all folders are there."""
-        links: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
-        for file in files:
-            if file.same_file:
-                links[file.same_file].append((file.source_text, file.path))
-        yield from (file for file in files if not file.same_file and file.path not in links)
-        for first in (file for file in files if file.path in links):
-            self._unstored_links[first.path] = len(links[first.path])
-            yield first
-            for source, path in links.pop(first.path):
-                yield LocalFile(source, path, first.status, first.path)
+    def expect(self, files: Iterable[LocalFile]) -> None:
+        """Count the hard links among files that are about to be stored."""
+        self._unstored_links.update(file.same_file for file in files if file.same_file)
 
     def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
         """Mark the files that must not be removed, because a share may be showing the library's own. Call it before
