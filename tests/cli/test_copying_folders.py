@@ -1011,3 +1011,16 @@ def test_a_changed_file_with_hard_links_keeps_its_versions(
         (source / "a").mkdir()
     library.run("put", source, "/media/in", fails=others == "failing")
     assert len(library.told("versions", "/media/in/c")["versions"]) == 2
+
+
+def test_a_name_stays_when_the_quota_refuses_the_file_that_would_replace_it(library: Library, source: Path) -> None:
+    """A hard link that is removed is not in the trash. The file before it takes the room."""
+    library.run("datastore", "set", "/media", "--quota", "5kB")
+    (source / "b").write_text("1" * 2000)
+    os.link(source / "b", source / "c")
+    library.run("put", source, "/media/in")
+    (source / "b").unlink()
+    for name in "ab":
+        (source / name).write_text("2" * 2000)
+    assert "quota" in str(library.run("put", source, "/media/in", fails=True).exception)
+    assert library.run("ls", "/media/in").stdout.split() == ["a", "b", "c"]

@@ -6,6 +6,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Sequence
 
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.models import Inline, Node
 from collective.catalog.requests.planner import Planner, locate, shown_path
 from collective.core.errors import Conflict, NotFound, Refused
@@ -64,6 +65,7 @@ def plan_put(
         or not stat.S_ISREG(standing.mode)
         or standing.link_count > 1 + sum(node is not None and node.ino == standing.ino for node in further)
     ):
+        _check_quota(plan, request)
         plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number))
         standing = None
     if standing is None:
@@ -73,6 +75,20 @@ def plan_put(
         if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
             plan.set_content(standing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
+
+
+def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
+    """Before a name is removed for a new file: the owner would commit the removal and refuse the file. What is planned
+    so far counts in full. Raises: Refused, upon which `put` sends each file by itself."""
+    writer, store = plan.writer, plan.store
+    if request.content.size_bytes and (store.limits.quota_bytes or store.limits.member_quotas):
+        xattrs = [*request.xattrs, *(one.operation.set_xattr for one in plan.changes)]
+        more = request.content.size_bytes + sum(content_of(one.operation).size_bytes for one in plan.changes)
+        more += sum(xattr.ByteSize() for xattr in xattrs)
+        used = writer.files_by_member.of(writer.reader, store)
+        left = writer.earlier_by_member.quota_left(writer.reader, store, used, writer.own_domain, more)
+        if left is not None and left.refuses(more):
+            raise Refused(f"no room for {shown_path(request.path)}: {left.message}")
 
 
 def _may_be_stale(plan: Planner) -> bool:
