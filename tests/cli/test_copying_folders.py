@@ -1024,3 +1024,19 @@ def test_a_name_stays_when_the_quota_refuses_the_file_that_would_replace_it(libr
         (source / name).write_text("2" * 2000)
     assert "quota" in str(library.run("put", source, "/media/in", fails=True).exception)
     assert library.run("ls", "/media/in").stdout.split() == ["a", "b", "c"]
+
+
+def test_new_times_are_stored_in_an_append_only_datastore(library: Library, source: Path, tmp_path: Path) -> None:
+    """As `touch` and `ln -sf` leave them. Another content is refused."""
+    library.run("datastore", "set", "/media", "--append-only")
+    (source / "file").write_text("content")
+    (source / "link").symlink_to("file")
+    library.run("put", source, "/media/in")
+    for path in source.iterdir():
+        os.utime(path, (0, 10**9), follow_symlinks=False)
+    library.run("put", source, "/media/in")
+    stored = shape(source)
+    (source / "file").write_text("changed")
+    library.run("put", source, "/media/in", fails=True)
+    library.run("get", "/media/in", tmp_path / "back")
+    assert shape(tmp_path / "back") == stored

@@ -60,11 +60,11 @@ def plan_put(
         return
     if kind == stat.S_IFREG:
         _check_expected(request, standing)
-    if standing is not None and (
-        kind != stat.S_IFREG
-        or not stat.S_ISREG(standing.mode)
-        or standing.link_count > 1 + sum(node is not None and node.ino == standing.ino for node in further)
-    ):
+    is_shared = standing and standing.link_count > 1 + sum(node.ino == standing.ino for node in further if node)
+    if standing and plan.store.limits.append_only and not is_shared and _has_content(plan, standing, kind, request):
+        _set_attributes_and_time(plan, standing, request)  # a new version would be refused
+        return
+    if standing is not None and (kind != stat.S_IFREG or not stat.S_ISREG(standing.mode) or is_shared):
         _check_quota(plan, request)
         plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number))
         standing = None
@@ -93,9 +93,9 @@ def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
 
 def _may_be_stale(plan: Planner) -> bool:
     """Whether a file may be replaced or removed already, unknown to this home. Only a change of content is then kept as
-    a conflict copy. An append-only DataStore would refuse that change."""
+    a conflict copy."""
     store, writer = plan.store, plan.writer
-    return not store.limits.append_only and (store.owner != writer.own_domain or writer.is_unverified(store.feed_id))
+    return store.owner != writer.own_domain or writer.is_unverified(store.feed_id)
 
 
 def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile) -> None:
@@ -163,6 +163,10 @@ def _put_folder(plan: Planner, names: list[bytes], request: control_pb2.PutFile)
     plan.same_store(request.path, standing)
     if not standing.is_directory:
         raise Conflict(f"{shown_path(request.path)} is there and is not a folder", "remove it first")
+    _set_attributes_and_time(plan, standing, request)
+
+
+def _set_attributes_and_time(plan: Planner, standing: Node, request: control_pb2.PutFile) -> None:
     _set_attributes(plan, standing, request)
     if _mtime_ns(request) not in (None, standing.mtime_ns):
         change = feed_pb2.SetAttributes(inode=standing.number, mtime_nanoseconds=_mtime_ns(request))
@@ -180,7 +184,11 @@ def _is_as_asked(plan: Planner, standing: Node, kind: int, request: control_pb2.
 
 
 def _has_content_and_time(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
-    if stat.S_IFMT(standing.mode) != kind or standing.mtime_ns != _mtime_ns(request):
+    return standing.mtime_ns == _mtime_ns(request) and _has_content(plan, standing, kind, request)
+
+
+def _has_content(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
+    if stat.S_IFMT(standing.mode) != kind:
         return False
     if kind == stat.S_IFLNK:
         return standing.symlink_target == request.symlink_target
