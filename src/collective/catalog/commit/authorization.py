@@ -11,12 +11,13 @@ takes, and whether a content is still the one that he wrote.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 
+from collective.catalog.commit.inode_numbers import usable_by
 from collective.catalog.commit.preconditions import CommitView, changed_inode, named_places
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.permissions import Verdict
-from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused
@@ -26,8 +27,9 @@ from collective.wire import feed_pb2
 class WritersRights:
     """The rights of one member in one DataStore, for the length of a batch."""
 
-    def __init__(self, reader: Reader, view: CommitView, domain: str, now: float) -> None:
-        self._reader = reader
+    def __init__(self, writer: FeedWriter, view: CommitView, domain: str, now: float) -> None:
+        self._writer = writer
+        self._reader = writer.reader
         self._view = view
         self._domain = domain
         self._now = now
@@ -43,17 +45,21 @@ class WritersRights:
                 return verdict.reason
         return ""
 
-    def may_write_there(self, operation: feed_pb2.TreeOperation, own_numbers: Callable[[int], bool]) -> bool:
+    def may_write_there(self, operation: feed_pb2.TreeOperation) -> bool:
         """Whether the writer has WRITE in all folders that a change names, of those that exist; others it makes itself
-        before, under `own_numbers`."""
+        before, under its own inode numbers."""
         if self._judge(operation.actor, feed_pb2.WRITE, ROOT_NUMBER).allowed:
             return True
         return all(
             self._judge(operation.actor, feed_pb2.WRITE, folder).allowed
-            or (self._view.node(folder) is None and own_numbers(folder))
+            or (self._view.node(folder) is None and any(folder in block for block in self._own_numbers))
             for right, folder in self._needed(operation)
             if right == feed_pb2.WRITE
         )
+
+    @cached_property
+    def _own_numbers(self) -> list[range]:
+        return usable_by(self._writer, self._view.store, self._domain)
 
     def _subject(self, actor: str) -> FederatedAddress:
         """The component that asked, as its own coordinator tells; anything else counts as the coordinator."""

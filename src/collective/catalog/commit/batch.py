@@ -114,13 +114,8 @@ def within_rights(
 ) -> list[Change]:
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
-    rights = WritersRights(writer.reader, CommitView(writer.reader, store), domain, now)
-    numbers = usable_by(writer, store, domain)
-
-    def is_own(number: int) -> bool:
-        return any(number in block for block in numbers)
-
-    return [one for one in changes if rights.may_write_there(one.operation, is_own)]
+    rights = WritersRights(writer, CommitView(writer.reader, store), domain, now)
+    return [one for one in changes if rights.may_write_there(one.operation)]
 
 
 def committed_at(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Position | None:
@@ -158,7 +153,7 @@ class Batch:
         self._reserved = reserved
         self._view = CommitView(writer.reader, store)
         self._resolver = ConflictResolver(writer, self._view, domain, now)
-        self._rights = WritersRights(writer.reader, self._view, domain, now)
+        self._rights = WritersRights(writer, self._view, domain, now)
         self._rules = StoreRules(writer, self._view, domain, now)
         self._numbers = usable_by(writer, store, domain)
         self._new_leases: list[feed_pb2.NumberLease] = []

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from collective.catalog.commit.authorization import WritersRights
-from collective.catalog.commit.inode_numbers import usable_by
 from collective.catalog.commit.preconditions import CommitView, Violation, find_present_obstacle
 from collective.catalog.feeds.rollback_check import rights_refusal
 from collective.catalog.queries.committed_tree import check_readable
@@ -71,13 +70,10 @@ class ReservationService:
         self._timer = asyncio.get_running_loop().call_later(until - now, self._end_old) if until is not None else None
 
     def _is_allowed(self, member: str, view: CommitView, request: submit_pb2.ReserveNameRequest) -> bool:
-        def is_own(number: int) -> bool:
-            return any(number in block for block in usable_by(self._catalog.writer, view.store, member))
-
-        rights = WritersRights(self._catalog.reader, view, member, self._clock.wall())
+        rights = WritersRights(self._catalog.writer, view, member, self._clock.wall())
         if request.HasField("removal") and (view.store.limits.append_only or rights.check(request.removal)):
             return False
-        return rights.may_write_there(request.operation, is_own)
+        return rights.may_write_there(request.operation)
 
     def _is_free(self, member: str, view: CommitView, request: submit_pb2.ReserveNameRequest) -> bool:
         """Whether the operation would be committed now, and no mount of this home can be making the same name."""
