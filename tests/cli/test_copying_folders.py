@@ -1040,3 +1040,76 @@ def test_new_times_are_stored_in_an_append_only_datastore(library: Library, sour
     library.run("put", source, "/media/in", fails=True)
     library.run("get", "/media/in", tmp_path / "back")
     assert shape(tmp_path / "back") == stored
+
+
+def test_exact_copies_keep_what_had_another_type(library: Library, source: Path, tmp_path: Path) -> None:
+    for name in ("to file", "to link"):
+        (source / name).mkdir()
+        (source / name / "inside").write_text("old")
+    (source / "to folder").write_text("old")
+    library.run("put", source, "/media/in")
+    library.run("get", "/media/in", old := tmp_path / "old")
+    (new := tmp_path / "new").mkdir()
+    (new / "to file").write_text("new")
+    (new / "to link").symlink_to("to file")
+    (new / "to folder" / "inside").mkdir(parents=True)
+    assert [len(library.told("put", "--exact", new, "/media/in")["notes"]) for _ in range(2)] == [3, 0]
+    library.run("get", "/media/in", fresh := tmp_path / "fresh")
+    library.run("put", new, "/media/new")
+    assert "and 2 more" in library.run("get", "--exact", "/media/new", old).stderr
+    for copy in (fresh, old):
+        assert {name for name, _ in shape(new).items() - shape(copy).items()} <= {b"."}
+        kept = [*copy.glob("* (conflict *)/inside"), *copy.glob("to folder (conflict *)")]
+        assert [file.read_text() for file in kept] == ["old"] * 3
+
+
+def test_what_an_exact_put_does_not_rename(library: Library, source: Path) -> None:
+    """Its destination, the way to a DataStore, and the folder that a link leads to through a mount."""
+    library.run("mkdir", "/media/above")
+    library.run("mkdir", "/media/films")
+    library.run("datastore", "create", "/media/above/nested", "--replicas", "1")
+    (source / "above").touch()
+    (source / "films").symlink_to("/mnt/library/media/films")
+    library.run("put", source / "above", "/media/file")
+    for what, where in ((source / "above", "/media/films"), (source, "/media/file"), (source, "/media")):
+        library.run("put", "--exact", what, where, fails=True)
+    assert library.run("ls", "/media").stdout.split() == ["above/", "file", "films/"]
+
+
+def test_only_exact_copies_lose_extended_attributes(
+    library: Library, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And not because those of the source cannot be listed."""
+    (album := tmp_path / "album").mkdir()
+    (album / "song").touch()
+    try:
+        for path in (album, album / "song"):
+            os.setxattr(path, "user.mood", b"")
+    except OSError:
+        pytest.skip("this file system keeps no attributes")
+
+    def fetched(*options: str) -> list[bool]:
+        library.run("get", *options, "/media/in", back := tmp_path / "back")
+        return ["user.mood" in os.listxattr(path) for path in (back, back / "song")]
+
+    library.run("put", "--exact", album, "/media/in")
+    for path in (album, album / "song"):
+        os.removexattr(path, "user.mood")
+    library.run("put", album, "/media/in")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listxattr", Mock(side_effect=OSError(errno.EIO, "")))
+        library.run("put", "--exact", album, "/media/in")
+    assert fetched("--exact") == [True, True]
+    library.run("put", "--exact", album, "/media/in")
+    assert (fetched(), fetched("--exact")) == ([True, False], [False, False])
+
+
+def test_an_exact_put_splits_hard_links(library: Library, source: Path, tmp_path: Path) -> None:
+    (source / "a").write_text("equal")
+    for name in "bcd":
+        os.link(source / "a", source / name)
+    library.run("put", source, "/media/in")
+    subprocess.run("rm c d && cp -p a c && ln c d", shell=True, cwd=source, check=True)
+    library.run("put", "--exact", source, "/media/in")
+    library.run("get", "/media/in", tmp_path / "back")
+    assert shape(tmp_path / "back") == shape(source)

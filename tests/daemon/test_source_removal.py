@@ -11,7 +11,13 @@ from support.homes import wait_for
 
 from collective.core.errors import Conflict, Refused
 from collective.daemon.commands import local_tree, source_removal
-from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree, with_links_together
+from collective.daemon.commands.local_tree import (
+    LocalFile,
+    judge_own_folders,
+    library_devices,
+    read_tree,
+    with_links_together,
+)
 from collective.daemon.commands.many_files import PORTION_BYTES, Failures, LeftOut, portions
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.home_folder import HomeFolder

@@ -73,6 +73,12 @@ def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
     is_flag=True,
     help="Do not read a file whose size and modification time match the stored one. Without it contents are compared.",
 )
+@click.option(
+    "--exact",
+    is_flag=True,
+    help="Rename a stored folder whose source is now a file or link, and the reverse; split hard links as in the"
+    " source; remove extended attributes that it lacks, for good. Files that it lacks stay.",
+)
 @quiet_option
 @json_option
 def put(
@@ -82,6 +88,7 @@ def put(
     timeout: float,
     move: bool,
     skip_unchanged: bool,
+    exact: bool,
     quiet: bool,
 ) -> None:
     """Store the file or folder SOURCE at ADDRESS, for example /media/movies/film.mkv. Several are stored in the folder
@@ -98,7 +105,7 @@ def put(
     _check_names(sources)
     timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
-    options = PutOptions(level, timeout, move, skip_unchanged)
+    options = PutOptions(level, timeout, move, skip_unchanged, exact)
     folder, owner = path_and_owner(address, home.known_domains())
     flush = partial(flush_before_put, home, owner)
     results: list[PutResult] = []
@@ -228,9 +235,15 @@ def _print_put(result: PutResult) -> None:
 @click.argument("address")
 @click.argument("destination", type=NamedPath(allow_dash=True))
 @at_option
+@click.option(
+    "--exact",
+    is_flag=True,
+    help="Inside DESTINATION, rename a folder where the library has a file or link, and the reverse; remove extended"
+    " attributes that the library's folders lack. Files that it lacks stay.",
+)
 @quiet_option
 @json_option
-def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
+def get(address: str, destination: str, at: float | None, exact: bool, quiet: bool) -> None:
     """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout, and nothing else, even with
     --json.
 
@@ -245,7 +258,8 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
         target = None if to_stdout else Path(destination)
         at_ns = None if at is None else int(at * 1e9)
-        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=destination.endswith("/")))
+        into = destination.endswith("/")
+        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=into, exact=exact))
     if at is not None:
         note(*result.notes)
         note_what_is_gone(home, path, at, owner)

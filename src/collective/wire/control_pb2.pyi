@@ -1722,6 +1722,8 @@ class PutFile(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     XATTRS_FIELD_NUMBER: _builtins.int
+    REMOVES_XATTRS_FIELD_NUMBER: _builtins.int
+    BREAKS_LINK_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     owner: _builtins.str
     mode: _builtins.int
@@ -1737,6 +1739,10 @@ class PutFile(_message.Message):
     uid: _builtins.int
     """of what is new; what stands there keeps its owner"""
     gid: _builtins.int
+    removes_xattrs: _builtins.bool
+    """those others that begin with "user." are removed"""
+    breaks_link: _builtins.bool
+    """if expected_inode has further names, this one becomes a file of its own"""
     @_builtins.property
     def content(self) -> _feed_pb2.Content: ...
     @_builtins.property
@@ -1770,10 +1776,12 @@ class PutFile(_message.Message):
         uid: _builtins.int = ...,
         gid: _builtins.int = ...,
         xattrs: _abc.Iterable[Global___Xattr] | None = ...,
+        removes_xattrs: _builtins.bool = ...,
+        breaks_link: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mtime_nanoseconds", b"_mtime_nanoseconds", "content", b"content", "layout", b"layout", "mtime_nanoseconds", b"mtime_nanoseconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mtime_nanoseconds", b"_mtime_nanoseconds", "content", b"content", "expected_inode", b"expected_inode", "expected_version_id", b"expected_version_id", "gid", b"gid", "key_pages", b"key_pages", "layout", b"layout", "make_parents", b"make_parents", "mode", b"mode", "mtime_nanoseconds", b"mtime_nanoseconds", "owner", b"owner", "pages", b"pages", "path", b"path", "same_file", b"same_file", "symlink_target", b"symlink_target", "uid", b"uid", "xattrs", b"xattrs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mtime_nanoseconds", b"_mtime_nanoseconds", "breaks_link", b"breaks_link", "content", b"content", "expected_inode", b"expected_inode", "expected_version_id", b"expected_version_id", "gid", b"gid", "key_pages", b"key_pages", "layout", b"layout", "make_parents", b"make_parents", "mode", b"mode", "mtime_nanoseconds", b"mtime_nanoseconds", "owner", b"owner", "pages", b"pages", "path", b"path", "removes_xattrs", b"removes_xattrs", "same_file", b"same_file", "symlink_target", b"symlink_target", "uid", b"uid", "xattrs", b"xattrs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mtime_nanoseconds: _TypeAlias = _typing.Literal["mtime_nanoseconds"]  # noqa: Y015
     _WhichOneofArgType__mtime_nanoseconds: _TypeAlias = _typing.Literal["_mtime_nanoseconds", b"_mtime_nanoseconds"]  # noqa: Y015

@@ -56,11 +56,12 @@ def plan_put(
     if request.same_file:
         _put_name(plan, parent, name, standing, request)
         return
-    if standing is not None and _is_as_asked(plan, standing, kind, request):
+    is_shared = standing and standing.link_count > 1 + sum(node.ino == standing.ino for node in further if node)
+    must_split = request.breaks_link and is_shared and standing and standing.number == request.expected_inode
+    if standing is not None and not must_split and _is_as_asked(plan, standing, kind, request):
         return
     if kind == stat.S_IFREG:
         _check_expected(request, standing)
-    is_shared = standing and standing.link_count > 1 + sum(node.ino == standing.ino for node in further if node)
     if standing and plan.store.limits.append_only and not is_shared and _has_content(plan, standing, kind, request):
         _set_attributes_and_time(plan, standing, request)  # a new version would be refused
         return
@@ -122,15 +123,19 @@ def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile)
     """Mode and extended attributes, where they are not as asked."""
     if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
         plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=request.mode))
-    for xattr in _other_xattrs(plan, standing, request):
-        plan.add(set_xattr=feed_pb2.SetXattr(inode=standing.number, name=xattr.name, value=xattr.value))
+    for change in _xattr_changes(plan, standing, request):
+        plan.add(set_xattr=change)
 
 
-def _other_xattrs(plan: Planner, standing: Node, request: control_pb2.PutFile) -> list[control_pb2.Xattr]:
-    if not request.xattrs:
-        return []
-    there = plan.tree.xattrs(standing.ino)
-    return [xattr for xattr in request.xattrs if there.get(xattr.name) != xattr.value]
+def _xattr_changes(plan: Planner, standing: Node, request: control_pb2.PutFile) -> list[feed_pb2.SetXattr]:
+    there = plan.tree.xattrs(standing.ino) if request.xattrs or request.removes_xattrs else {}
+    wanted = dict.fromkeys(name for name in there if request.removes_xattrs and name.startswith(b"user."))
+    wanted |= {xattr.name: xattr.value for xattr in request.xattrs}
+    return [
+        feed_pb2.SetXattr(inode=standing.number, name=name, value=value or b"", removed=value is None)
+        for name, value in wanted.items()
+        if there.get(name) != value
+    ]
 
 
 def _put_name(plan: Planner, parent: int, name: bytes, standing: Node | None, request: control_pb2.PutFile) -> None:
@@ -180,7 +185,7 @@ def _mtime_ns(request: control_pb2.PutFile) -> int | None:
 def _is_as_asked(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
     if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
         return False
-    return _has_content_and_time(plan, standing, kind, request) and not _other_xattrs(plan, standing, request)
+    return _has_content_and_time(plan, standing, kind, request) and not _xattr_changes(plan, standing, request)
 
 
 def _has_content_and_time(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:

@@ -39,7 +39,16 @@ from collective.daemon.commands.fetch_file import (
     set_xattrs,
     writing_to,
 )
-from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
+from collective.daemon.commands.local_tree import own_xattrs
+from collective.daemon.commands.many_files import (
+    RENAMED_ASIDE,
+    Advance,
+    Failures,
+    LeftOut,
+    Progress,
+    conflict_path,
+    portions,
+)
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.content.fetch_window import fetch_each
@@ -75,11 +84,12 @@ async def get_path(
     at_ns: int | None = None,
     *,
     into: bool = False,
+    exact: bool = False,
 ) -> GetResult:
     """Fetch a file, or a folder with everything below; `destination` None writes one file to stdout.
 
     `at_ns`: as it was at that time, in nanoseconds since 1970. `into`: a file goes into `destination`, which must be a
-    folder.
+    folder. `exact`: what has the wrong type is renamed, and folders lose extended attributes that the library lacks.
 
     A file that fails does not keep the others of its folder from being fetched. Raises: NotFound, Refused, and for a
     single file as `fetch_file`.
@@ -108,7 +118,7 @@ async def get_path(
                 raise Refused(
                     f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
                 )
-            await _Copy(side, tree, result, home.path).run(node, destination, advance)
+            await _Copy(side, tree, result, home.path, exact=exact).run(node, destination, advance)
         result.notes = tree.notes if isinstance(tree, PastTree) else []
         result.served_by = side.fetcher.bytes_by_member()
     result.seconds = clock.monotonic() - began
@@ -118,7 +128,8 @@ async def get_path(
 class _Copy:
     """One folder, or one file, on its way."""
 
-    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, spool_folder: Path) -> None:
+    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, spool_folder: Path, *, exact: bool) -> None:
+        self._exact = exact
         self._side = side
         self._tree = tree
         self._result = result
@@ -174,6 +185,8 @@ class _Copy:
                     if child.symlink_target is None and os.path.islink(inside) and os.path.isdir(inside):
                         link = f"{inside} -> {inside.readlink()}"
                         self._result.left_out.add("a link to a folder is replaced; what it led to is untouched", link)
+                    if self._exact:
+                        self._rename_other_type(child, inside)
                     if not child.is_directory:
                         self._take(child, inside)
                     else:
@@ -181,6 +194,13 @@ class _Copy:
                         waiting.append((child, inside))
                 except (Conflict, Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
+
+    def _rename_other_type(self, node: Node, target: Path) -> None:
+        """Where a folder meets something else; a symbolic link is replaced anyway. Raises: Misconfigured, Full."""
+        with writing_to(target):
+            if not target.is_symlink() and target.exists() and target.is_dir() != node.is_directory:
+                aside = conflict_path(bytes(target), self._side.reader.own_domain, self._side.fetcher.clock.wall())
+                self._result.left_out.add(RENAMED_ASIDE, target.rename(os.fsdecode(aside)))
 
     def _note_datastores_elsewhere(self, top: Node) -> None:
         """Where two members have the same path, the nested DataStores of one may show in the other's folder."""
@@ -289,7 +309,10 @@ class _Copy:
                 return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
             has_xattrs = True
             with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed
-                has_xattrs = set_xattrs(target, self._attributes(folder, target))
+                xattrs = self._attributes(folder, target)
+                for name in {one.name for one in own_xattrs(target)} - xattrs.keys() if self._exact else ():
+                    os.removexattr(target, name)
+                has_xattrs = set_xattrs(target, xattrs)
             has_mode = if_supported(lambda: target.chmod(stat.S_IMODE(folder.mode)))
             has_time = if_supported(lambda: os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns)))
             if not (has_xattrs and has_mode and has_time):

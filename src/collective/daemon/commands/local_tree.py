@@ -59,6 +59,10 @@ class LocalFile:
     def size_bytes(self) -> int:
         return self.status.st_size if self.has_content else 0
 
+    def links_to_destination(self) -> bool:
+        """Whether it is a symbolic link to its own `path` in a mount of the library, which need not be mounted now."""
+        return stat.S_ISLNK(self.status.st_mode) and os.fsencode(os.path.realpath(self.source)).endswith(self.path)
+
     def was_replaced(self) -> bool:
         """Whether its name leads to another file than was listed, or to none."""
         with suppress(OSError):
@@ -160,8 +164,9 @@ def _present_status(file: LocalFile) -> os.stat_result:
     return status
 
 
-def describe(file: LocalFile, on_acl: Callable[[Path], None]) -> control_pb2.PutFile:
-    """Everything but a regular file's content, and POSIX ACLs: `on_acl` is called if it has one.
+def describe(file: LocalFile, on_acl: Callable[[Path], None], *, exact: bool = False) -> control_pb2.PutFile:
+    """Everything but a regular file's content, and POSIX ACLs: `on_acl` is called if it has one. `exact`: stored
+    extended attributes that it is known to lack are to be removed.
 
     Raises: Misconfigured (it is gone, or may not be read), Conflict (something else than a file has taken its place).
     """
@@ -180,8 +185,9 @@ def describe(file: LocalFile, on_acl: Callable[[Path], None]) -> control_pb2.Put
     try:
         if stat.S_ISLNK(status.st_mode):
             put.symlink_target = os.readlink(os.fsencode(file.source))
-        elif names := _xattr_names(file.source):
-            put.xattrs.extend(own_xattrs(file.source))
+        elif (names := _xattr_names(file.source)) is not None:
+            put.removes_xattrs = exact
+            put.xattrs.extend(own_xattrs(file.source) if names else ())
             if ACCESS_ACL in names:
                 put.mode = _mode_within_acl(put.mode, file.source)
             if ACCESS_ACL in names or DEFAULT_ACL in names:
@@ -221,16 +227,16 @@ def flush_mapped_writes(file: Path) -> None:
 
 def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
     """The attributes that people and programs give; those of the system mean something on this machine alone."""
-    for name in _xattr_names(source):
+    for name in _xattr_names(source) or ():
         if name.startswith("user."):
             yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
 
 
-def _xattr_names(source: Path) -> list[str]:
+def _xattr_names(source: Path) -> list[str] | None:
     try:
         return os.listxattr(source)
     except OSError:  # a file system without them
-        return []
+        return None
 
 
 def read_small(file: Path) -> bytes:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from collective.catalog.tree.namespace import conflict_name
 from collective.core.errors import CollectiveError
 from collective.core.sizes import MIB, format_count
 
 PORTION_FILES = 240  # with their folders they fit into one turn of the coordinator's writer
 PORTION_BYTES = 16 * MIB  # a large file is a portion nearly by itself: one film after the other
+RENAMED_ASIDE = "renamed, because the source has another file type under its name"
 Item = TypeVar("Item")
 Advance = Callable[[int, int], None]
 """(bytes done, bytes in all)"""
@@ -33,6 +36,12 @@ def portions(
         size += size_of(item)
     if portion:
         yield portion
+
+
+def conflict_path(path: bytes, domain: str, now: float) -> bytes:
+    """A new name in the same folder, for what is in the way of a copy."""
+    folder, name = os.path.split(path)
+    return os.path.join(folder, conflict_name(name, domain, int(now * 1e9), os.urandom(4), digits=8))
 
 
 class Progress:

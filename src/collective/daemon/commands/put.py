@@ -8,7 +8,6 @@ Small files go in portions: one upload ticket, one connection and one commit for
 from __future__ import annotations
 
 import asyncio
-import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -17,6 +16,7 @@ from itertools import groupby
 from pathlib import Path
 
 from collective.catalog import DataStore, Node
+from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -32,7 +32,15 @@ from collective.daemon.commands.local_tree import (
     read_tree,
     with_links_together,
 )
-from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
+from collective.daemon.commands.many_files import (
+    RENAMED_ASIDE,
+    Advance,
+    Failures,
+    LeftOut,
+    Progress,
+    conflict_path,
+    portions,
+)
 from collective.daemon.commands.portion_upload import PortionUpload, growth_bytes, nodes_have, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls
@@ -64,6 +72,7 @@ class PutOptions:
     level_timeout_seconds: float = 0.0
     move: bool = False  # remove each source once it is stored
     skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
+    exact: bool = False  # also store changes of type, split hard links and removed extended attributes
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that found no room, and why."""
 
@@ -174,6 +183,8 @@ async def put_path(
         parts, standing = _by_datastore(side, files, owner)
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
+            if options.exact and store.readable:
+                await put.compare_names(file for file in part if file.path != path)
             stored += await put.run(part)
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, standing)
@@ -251,6 +262,32 @@ class _Put:
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
+    _split: set[bytes] = field(default_factory=set)  # paths whose stored file is also that of another source file
+
+    async def compare_names(self, files: Iterable[LocalFile]) -> None:
+        """Find the hard links to split. Where a folder meets something else, give the stored one a conflict name: in
+        the trash, the only copy of a folder that became a link to another disk would expire."""
+        reader, seen = self.side.reader, set[int]()
+        for file in files:
+            try:
+                standing = reader.tree.find(file.path, self.owner or None)
+                if standing is None or standing.store_id != self.store.feed_id:
+                    continue
+                if standing.is_directory != file.is_folder:
+                    if not (file.links_to_destination() or any(nested_datastores(reader, standing))):
+                        await self._rename_aside(file.path)
+                elif file.has_content and standing.link_count > 1:
+                    if standing.ino in seen:
+                        self._split.add(file.path)
+                    seen.add(standing.ino)
+            except ABOUT_ONE_FILE as error:  # storing it fails too, and is counted then
+                self.result.notes.append(f"{file.source}: {error.message}")
+
+    async def _rename_aside(self, path: bytes) -> None:
+        aside = conflict_path(path, self.side.reader.own_domain, self.side.fetcher.clock.wall())
+        move = control_pb2.MovePath(source=path, destination=aside, owner=self.owner)
+        await self.control.call(new_commit(move_path=move), control_pb2.CommitReply)
+        self.result.notes.append(f"{RENAMED_ASIDE}: {aside.decode(errors='replace')}")
 
     async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
@@ -412,14 +449,16 @@ class _Put:
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
-        put = describe(file, self.result.note_acl)
+        put = describe(file, self.result.note_acl, exact=self.options.exact)
+        put.breaks_link = file.path in self._split
         if not (file.has_content or put.symlink_target):
             return put
         standing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
         if standing and standing.is_directory and not file.follows_link:
             raise Conflict(
                 f"{file.path.decode(errors='replace')} is a folder in the library",
-                "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again",
+                "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again"
+                + ("" if self.options.exact else "; or see --exact in `collective put --help`"),
             )
         if file.has_content:
             if standing is not None:
@@ -429,10 +468,7 @@ class _Put:
                 put.content.size_bytes = len(put.content.inline)
             elif self.options.skip_unchanged and self._is_recent(put):
                 flush_mapped_writes(file.source)  # between taking the mtime and reading: the next run trusts that time
-        elif (
-            standing and stat.S_ISREG(standing.mode) and os.fsencode(os.path.realpath(file.source)).endswith(file.path)
-        ):
-            # by its path, since the library need not be mounted now
+        elif standing and stat.S_ISREG(standing.mode) and file.links_to_destination():
             raise Conflict(f"{file.source} is a link to the file that it would replace", "remove the link")
         return put
 
