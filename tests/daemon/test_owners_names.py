@@ -26,6 +26,7 @@ class Owner:
 
     def __init__(self) -> None:
         self.connected = True
+        self.dials = 0
         self.answer: bool | CollectiveError = True
         self.taken = self.is_silent = self.is_closed = False
         self.is_of_today = True
@@ -44,6 +45,10 @@ class Owner:
     ) -> Owner | None:
         assert (address, places()[0]) == ("coord@alice.media.collective", "10.0.0.1:8002")
         assert not patience_seconds
+        self.dials += not self.connected
+        return self.opened(address)
+
+    def opened(self, address: str) -> Owner | None:
         return self if self.connected else None
 
     def answers(self, method: int) -> bool:
@@ -77,6 +82,20 @@ async def test_without_a_connection_nobody_is_asked() -> None:
     owner.connected = False
     assert not await owner.names.reserve_name(STORE, OPERATION)
     assert not owner.asked
+
+
+@pytest.mark.parametrize(("pause_seconds", "dials"), [(3600.0, 1), (0.0, 3)])
+async def test_an_owner_who_is_away_is_dialled_once_per_pause(
+    monkeypatch: pytest.MonkeyPatch, pause_seconds: float, dials: int
+) -> None:
+    monkeypatch.setattr("collective.transfer.peers.client.REDIAL_SECONDS", pause_seconds)
+    owner = Owner()
+    owner.connected = False
+    for _ in range(3):
+        assert not await owner.names.reserve_name(STORE, OPERATION)
+    assert owner.dials == dials
+    owner.connected = True
+    assert await owner.names.reserve_name(STORE, OPERATION), "an open connection is used at once"
 
 
 @pytest.mark.parametrize("failure", [Refused("no right"), Unreachable("silent"), NotFound("gone")])

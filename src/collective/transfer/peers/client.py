@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in EVERYWHERE)
 SMALL_BYTES = 64 * KIB  # what is larger goes over a connection of its own: small calls would wait behind it
 OPENING_SECONDS = 1.0  # a port that does not answer at all holds a call up for so long, and rests then
+REDIAL_SECONDS = 0.25  # between the dials of `call_if_connected`: a mount calls it for each new file
 PATHS_TRIED = 3
 LEAST_BYTES_PER_SECOND = 16 * KIB  # an eighth of what a line of 1 Mbit/s carries
 SERVICE = "/collective.v1.Federation/"
@@ -55,6 +56,7 @@ class PeerCalls:
     paths: PathTable
     connections: ConnectionPool
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
+    _redial_at: dict[str, float] = field(default_factory=dict)  # by member, in the event loop's time
 
     @cached_property
     def channels(self) -> Channels:
@@ -114,7 +116,12 @@ class PeerCalls:
         self, domain: str, method: BodyMethod[_Request, _Reply], request: _Request, timeout_seconds: float
     ) -> _Reply | None:
         """One call over the data connection that is open. None where the home does not know the method, or there is
-        none: then one is opened for the next call. Raises: as `call`."""
+        none: then one is opened for later calls. Raises: as `call`."""
+        if self.connections.opened(f"coord@{domain}") is None:
+            now = asyncio.get_running_loop().time()
+            if now < self._redial_at.get(domain, now):
+                return None
+            self._redial_at[domain] = now + REDIAL_SECONDS
         connection = await self._opened_within(domain, 0, 0.0)
         if connection is None or not connection.answers(method.number):
             return None
