@@ -82,6 +82,23 @@ def test_an_operation_that_does_not_come_loses_its_name() -> None:
     assert not names.reserve(STORE, creation("carol", b"2").operation, RESERVED_SECONDS)
 
 
+def test_a_folder_on_its_way_is_not_affected_by_another_member_with_its_number() -> None:
+    names = NameReservations(LeaseTable())
+    his, hers = creation("bob", inode=7), creation("carol", parent=2, inode=7)
+    assert names.reserve(STORE, his.operation, 0.0)
+    names.reserve(STORE, hers.operation, 0.0)
+    names.end("carol", hers.operation.id.random)
+    assert names.is_making("bob", (STORE, 7))
+
+
+def test_a_handover_begins_with_the_commit_of_the_removal() -> None:
+    names = NameReservations(LeaseTable())
+    removal = Staged(operation={"id": {"writer": "bob"}, "unlink": {"parent": 1, "name": b"name"}})
+    with names.committing(STORE, [removal]):
+        assert names.is_handed_over(STORE, creation("carol").operation, 0.0)
+        assert not names.is_handed_over(STORE, creation("bob").operation, 0.0)
+
+
 def test_a_member_has_so_many_names_at_most() -> None:
     names = NameReservations(LeaseTable())
     made = [creation("bob", b"%d" % number) for number in range(NAMES_PER_MEMBER + 1)]
@@ -245,6 +262,23 @@ async def test_a_name_that_another_member_has_just_removed_is_not_reserved(membe
     assert not owner.taken
     assert not owner.alice.submit.reservations.is_handed_over(store, hers.operation, SYSTEM.monotonic() + 60)
     assert owner.reserve(bob, await bob.make(store, b"lock"))
+
+
+async def test_a_refused_removal_keeps_no_name_from_being_reserved(members: World, owner: Owner) -> None:
+    bob, carol = members.members["bob"], members.members["carol"]
+    removal = carol.change(unlink={"parent": 1, "name": b"name", "inode": 5})
+    assert await owner.submit(carol, removal) == [("REFUSED", errno.EACCES)]
+    assert owner.reserve(bob, await bob.make(owner.media.feed_id, b"name"))
+
+
+async def test_a_failed_removal_does_not_hide_a_handover(members: World, owner: Owner) -> None:
+    """bob breaks a lock that alice has just released."""
+    bob, alice, store = members.members["bob"], owner.alice, owner.media.feed_id
+    lock = await alice.make(store, b"lock")
+    unlink = {"parent": 1, "name": b"lock", "inode": lock.operation.create.inode}
+    await alice.submit.submit(store, [lock, alice.change(unlink=unlink)], compare_and_set=True)
+    assert await owner.submit(bob, bob.change(unlink=unlink)) == [("REFUSED", errno.ENOENT)]
+    assert not owner.reserve(bob, await bob.make(store, b"lock"))
 
 
 async def test_a_name_that_is_given_up_is_free(members: World, owner: Owner) -> None:

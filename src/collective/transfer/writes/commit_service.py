@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Seque
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import compress, islice
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.commit import outbox
@@ -377,9 +377,10 @@ class CommitService:
                     reserved=reserved,
                 )
 
-        self.reservations.note_removals(store_id, operations, self.catalog.clock.monotonic())
         with self.reservations.committing(store_id, operations) as reserved:
             outcomes, position = await self.catalog.write(commit)
+        is_committed = (one.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT) for one in outcomes)
+        self.reservations.note_removals(store_id, compress(operations, is_committed), self.catalog.clock.monotonic())
         if position is not None:
             self.catalog.observer.debug(
                 "change.committed",

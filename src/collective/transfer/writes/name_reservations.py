@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -53,9 +53,10 @@ class NameReservations:
         self._leases = leases
         self._reservations: dict[tuple[str, bytes], _Reservation] = {}  # the oldest first
         self._holders: dict[tuple[bytes, tuple[int, bytes]], tuple[str, bytes]] = {}
-        self._made: dict[Directory, str] = {}  # inodes on their way -> their writer
+        self._made: set[tuple[str, bytes, int]] = set()  # (writer, store id, number) of inodes on their way
         self._counts: Counter[str] = Counter()
         self._committing: set[tuple[bytes, tuple[int, bytes]]] = set()
+        self._removing: dict[bytes, dict[tuple[int, bytes], str]] = {}  # by store id: of its one running commit
         self._released = BoundedMap[tuple[bytes, tuple[int, bytes]], tuple[str, float]](RELEASED_NAMES)  # writer, time
 
     def __len__(self) -> int:
@@ -78,7 +79,7 @@ class NameReservations:
         self._holders[store_id, place] = id_
         self._counts[id_[0]] += 1
         if reservation.made:
-            self._made[store_id, reservation.made] = id_[0]
+            self._made.add((id_[0], store_id, reservation.made))
         self._leases.begin((reservation.directory,))
         return True
 
@@ -87,17 +88,18 @@ class NameReservations:
         holder = self._holders.get((store_id, new_name(operation) or (0, b"")))
         return holder not in (None, (operation.id.writer, operation.id.random))
 
-    def note_removals(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], now: float) -> None:
-        """Remember the names that a commit unlinks or renames away."""
-        for operation in (change.operation for change in operations):
-            if operation.WhichOneof("change") in ("unlink", "rename"):
-                parent, name = named_places(operation)[0]
-                self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = operation.id.writer, now
+    def note_removals(self, store_id: bytes, operations: Iterable[submit_pb2.StagedOperation], now: float) -> None:
+        """Remember the names that committed operations have removed."""
+        for (parent, name), writer in _removals(operations).items():
+            self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = writer, now
 
     def is_handed_over(self, store_id: bytes, operation: feed_pb2.TreeOperation, now: float) -> bool:
         """Whether another member has just removed the name. It may be a lock, whose next holder has to see what the
         last one wrote: a mount waits for that after a compare-and-set, not after a reservation."""
-        writer, removed_at = self._released.get((store_id, new_name(operation) or (0, b"")), ("", -math.inf))
+        place = new_name(operation) or (0, b"")
+        if self._removing.get(store_id, {}).get(place) not in (None, operation.id.writer):
+            return True  # the database shows a commit before its outcomes are known here
+        writer, removed_at = self._released.get((store_id, place), ("", -math.inf))
         return writer != operation.id.writer and now < removed_at + RELEASED_SECONDS
 
     def end(self, writer: str, random: bytes) -> None:
@@ -106,7 +108,7 @@ class NameReservations:
         if reservation is None:
             return
         del self._holders[reservation.store_id, reservation.place]
-        self._made.pop((reservation.store_id, reservation.made), None)
+        self._made.discard((writer, reservation.store_id, reservation.made))
         self._counts[writer] -= 1
         self._leases.finish((reservation.directory,))
 
@@ -125,7 +127,7 @@ class NameReservations:
 
     def is_making(self, writer: str, directory: Directory) -> bool:
         """Whether that member is creating the directory itself: no other program can have put a name into it."""
-        return self._made.get(directory) == writer
+        return (writer, *directory) in self._made
 
     @contextmanager
     def committing(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[ReservedNames]:
@@ -134,9 +136,17 @@ class NameReservations:
         places = {place for change in operations if (place := new_name(change.operation)) is not None}
         names = {(store_id, place) for place in places}
         self._committing |= names
+        self._removing[store_id] = _removals(operations)
         try:
             yield {place: holder for place in places if (holder := self._holders.get((store_id, place))) is not None}
             for change in operations if self._reservations else ():
                 self.end(change.operation.id.writer, change.operation.id.random)
         finally:
             self._committing -= names
+            del self._removing[store_id]
+
+
+def _removals(operations: Iterable[submit_pb2.StagedOperation]) -> dict[tuple[int, bytes], str]:
+    """(parent, name) -> the writer that unlinks it or renames it away."""
+    removals = (one.operation for one in operations if one.operation.WhichOneof("change") in ("unlink", "rename"))
+    return {named_places(operation)[0]: operation.id.writer for operation in removals}
