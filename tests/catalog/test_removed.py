@@ -10,6 +10,7 @@ from support.catalogs import TestFederation, commit_path, operation_id, plan_pat
 
 from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
+from collective.catalog.commit.inode_numbers import add_numbers
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
@@ -254,6 +255,24 @@ def test_a_removal_that_waits_for_the_owner_is_not_called_lost(federation: TestF
         plan_path(bob.writer, operation_id(), control_pb2.RestoreRemoved(path=path), "coord@bob.media.collective")
     with pytest.raises(Conflict, match="has not received that yet"):
         versions.list_versions(bob.writer, path)
+
+
+@pytest.mark.parametrize("first", [b"one.jpg", b"two.jpg"])
+def test_a_folder_gets_its_hard_links_after_a_queued_restore_of_one_file(
+    federation: TestFederation, alice: Catalog, first: bytes
+) -> None:
+    bob, folder, store_id = federation.add("bob"), b"/photos/2026/summer/", alice.reader.datastores()[0].feed_id
+    datastores.grant(alice.writer, b"/photos", [feed_pb2.READ, feed_pb2.WRITE], "bob@media.collective")
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=folder + b"link", same_file=folder + b"two.jpg"), "")
+    remove(alice, folder + b"link")
+    remove(alice, folder[:-1])
+    federation.sync()
+    with bob.writer.database.change():
+        add_numbers(bob.writer, store_id, range(10**6, 10**6 + 100))
+    for path in (folder + first, folder[:-1]):
+        plan = plan_path(bob.writer, operation_id(), control_pb2.RestoreRemoved(path=path), "")
+        outbox.enqueue(bob.writer, store_id, plan.changes, now=federation.clock.wall())
+    assert bob.reader.tree.resolve(folder + b"link").number == bob.reader.tree.resolve(folder + b"two.jpg").number
 
 
 def test_nothing_to_bring_back_is_an_error_that_says_so(alice: Catalog) -> None:

@@ -207,7 +207,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         yield from restore.bring_tree(top, place)
         if len(plan.changes) > planned:
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
-            yield from bring_second_names(plan, going, restore.brought, made, since_ns=since_ns, elsewhere=elsewhere)
+            yield from bring_second_names(plan, going, restore.brought, since_ns=since_ns, elsewhere=elsewhere)
             if committed_mode(writer, plan.store, start) is not None:  # it may have lost hard links afterwards
                 yield from bring_names_alone(plan, names, to_names, request.destination, first.at_ns)
                 return
@@ -236,7 +236,7 @@ _Kept = tuple[Node, feed_pb2.Content | None]
 class _Restore:
     """Plans the return of what was removed between two changes, each inode as it was when it went.
 
-    `made`: the folders that the plan makes. `brought`: all that it makes, and the folders that stand there, by the
+    `made`: the folders that the plan makes. `brought`: all that it makes, and what stands there already, by the
     numbers that they had. `copied_at`, unless 0: the files that stayed are copied too, as that change left them.
     """
 
@@ -311,6 +311,8 @@ class _Restore:
         if (number := plan.made.get((parent, name))) is not None:
             return number if number in self._made else 0
         if (standing := plan.child(parent, name)) is not None:
+            if node.number not in self.brought and self._is_restored(kept, standing):
+                self.brought[node.number] = standing.number
             return standing.number if standing.is_directory and standing.store_id == plan.store.feed_id else 0
         if not node.is_directory and (content is None or node.number in self.brought):
             plan.link(self.brought.get(node.number) or node.number, parent, name)
@@ -319,6 +321,12 @@ class _Restore:
         if node.is_directory:
             self._made.add(number)
         return number
+
+    def _is_restored(self, kept: _Kept, standing: Node) -> bool:
+        """Whether a file is a removed one that came back earlier, perhaps without its other names."""
+        node, content = kept
+        is_alike = (standing.mode, standing.mtime_ns) == (node.mode, node.mtime_ns)
+        return is_alike and stat.S_ISREG(node.mode) and self._plan.tree.content(standing).to_content() == content
 
 
 def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:

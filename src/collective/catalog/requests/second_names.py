@@ -42,7 +42,6 @@ def bring_second_names(
     plan: Planner,
     changes: tuple[int, int],
     brought: PackedMap[int],
-    made: Set[int],
     *,
     since_ns: int,
     elsewhere: bool,
@@ -51,9 +50,8 @@ def bring_second_names(
     step. And files that have kept a name elsewhere, under those that they had in the restored folders: these must have
     been removed after `since_ns`.
 
-    `brought`: earlier -> new inode number of every restored file and folder. Only the folders in `made` are new, the
-    others stand there already. `elsewhere`: only names inside restored folders. Names whose removal a snapshot has
-    replaced are not known any more.
+    `brought`: earlier -> new inode number of every restored file and folder. `elsewhere`: only names inside restored
+    folders. Names whose removal a snapshot has replaced are not known any more.
     """
     first, last = (change // CHANGES_PER_SEQ for change in changes)
     seq = max(0, first - ENTRIES_BEFORE)
@@ -71,7 +69,8 @@ def bring_second_names(
                 if number is None or (elsewhere and name.parent not in brought):
                     continue
                 parent = brought.get(name.parent) or name.parent
-                if (parent, name.name) not in plan.made and (parent in made or _is_free(plan, parent, name.name)):
+                has_folder = name.parent in brought or committed_mode(plan.writer, plan.store, parent) is not None
+                if has_folder and (parent, name.name) not in plan.made and plan.child(parent, name.name) is None:
                     plan.link(number, parent, name.name)
 
 
@@ -165,11 +164,6 @@ def _is_file(plan: Planner, number: int) -> bool:
     """Whether an inode is there and no folder."""
     mode = committed_mode(plan.writer, plan.store, number)
     return mode is not None and not stat.S_ISDIR(mode)
-
-
-def _is_free(plan: Planner, parent: int, name: bytes) -> bool:
-    """Whether a folder is there, and nothing of that name in it."""
-    return committed_mode(plan.writer, plan.store, parent) is not None and plan.child(parent, name) is None
 
 
 def _entries_back(plan: Planner, first: int, last: int) -> Iterator[tuple[int, list[feed_pb2.TreeOperation]]]:
