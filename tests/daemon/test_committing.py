@@ -257,6 +257,16 @@ async def test_a_mount_that_falls_silent_after_its_rest_is_not_flushed(
     assert "suspended" in await asyncio.wait_for(coordinator.service.flush_mounts(of_put), 5)
 
 
+async def test_a_backlog_may_take_longer_than_a_recall(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.transfer.writes.lease_service.RECALL_SECONDS", 0.0)
+    await coordinator.start()
+    first, _, _ = await coordinator.mount()
+    coordinator.holders[first].flush_paths = lambda request: asyncio.sleep(0.05)
+    assert not await coordinator.service.flush_mounts(control_pb2.FlushMountsRequest(awaits_backlog=True))
+
+
 async def test_a_mount_with_something_to_send_keeps_its_leases(coordinator: Coordinator, restful: None) -> None:
     """However long it cannot be sent."""
     await coordinator.start()

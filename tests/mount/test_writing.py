@@ -9,7 +9,7 @@ import shutil
 import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -2038,6 +2038,47 @@ async def test_a_file_that_an_index_names_is_complete_until_its_removal_arrives(
     await mount.settled()
     assert LOG in seen
     assert stored(home, mount) == {b"index": b"piece"}
+
+
+@pytest.mark.parametrize("progress", ["earlier files", "its bytes", "later files"])
+async def test_a_command_waits_while_what_was_saved_before_it_makes_progress(
+    home: Home, monkeypatch: pytest.MonkeyPatch, progress: str
+) -> None:
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    mount, loop = await home.mount(), asyncio.get_running_loop()
+    real_time, skipped_seconds = loop.time, 0.0
+    monkeypatch.setattr(loop, "time", lambda: real_time() + skipped_seconds)
+    write_back, upload = mount.writing.write_back, mount.committer.upload
+    gates, contents = [asyncio.Event() for _ in range(4)], dict[int, PlainContent]()
+
+    async def held(content: PlainContent) -> EncryptedContent:
+        contents[number := content.size_bytes - len(LOG)] = content
+        await gates[number].wait()
+        return await upload(content)
+
+    monkeypatch.setattr(mount.committer, "upload", held)
+    for number in range(4):
+        file = await create(mount, top(mount), b"%d" % number, LOG + bytes(number))
+    await until(lambda: len(contents) == 4)
+    request = control_pb2.FlushMountsRequest(paths=[b"/media/3"], awaits_backlog=True)
+    command, queue = asyncio.create_task(write_back.flush_paths(request)), write_back._queues[file.store_id]
+    await until(lambda: b"3" in stored(home, mount) and queue._waiters)
+    for number in range(3):
+        if progress == "earlier files":
+            gates[number].set()
+            await until(lambda name=b"%d" % number: stored(home, mount)[name])
+        elif progress == "its bytes":
+            await contents[3].read(number, memoryview(bytearray(1)))
+        else:
+            await write_back.flush(file.store_id, (await create(mount, top(mount), b"later%d" % number, b"x")).ino)
+        skipped_seconds += pipeline.STALL_SECONDS * 0.6
+        queue.wake()
+        await asyncio.wait([command], timeout=0.01)
+    assert command.done() == (progress == "later files")
+    for gate in gates:
+        gate.set()
+    with pytest.raises(Unreachable) if command.done() else nullcontext():
+        await command
 
 
 async def remove_indexed_piece(mount: Mount) -> Node:

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import Message
 
 from collective.cli.printing import note
 from collective.core.address import member_domain, member_identity, path_and_owner
-from collective.core.errors import Refused
+from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
+from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, CoordinatorCalls, Reply
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
+from collective.net.commit_paths import flush_before
 from collective.wire import control_pb2
 
 LARGE_CHANGE_SECONDS = 24 * 3600.0  # a million names take a quarter of an hour; an end of the coordinator is noticed
+NOTABLE_WAIT_SECONDS = 2.0
 REVOKE_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 RESTORE_THEN_COPY = "restore it within its DataStore, then fetch it and put it there"
 
@@ -50,11 +54,33 @@ def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Ca
     run(ask())
 
 
+async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
+    """Why the mounts have not sent their changes, else "". Prints a note if the answer takes long."""
+    timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
+    try:
+        return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
+    except Unreachable as error:
+        return error.message
+    finally:
+        timer.cancel()
+
+
 def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> control_pb2.CommitReply:
     """Make one change of names (a field of CommitRequest). Prints a note if it was kept under another name, or has not
     reached its owner yet."""
     timeout_seconds = LARGE_CHANGE_SECONDS if is_large else CALL_TIMEOUT_SECONDS
-    reply = call(home, new_commit(**change), control_pb2.CommitReply, timeout_seconds)
+    request = new_commit(**change)
+    flush = flush_before(request)
+    flush.awaits_backlog = True
+
+    async def ask() -> control_pb2.CommitReply:
+        async with open_control(home) as control:
+            if control.running:
+                with suppress(CollectiveError):  # an older coordinator; the commit reports all else
+                    await ask_mounts(control, flush)
+            return await control.call(request, control_pb2.CommitReply, timeout_seconds)
+
+    reply = run(ask())
     note(*reply.notes)
     if reply.staged:
         note("`collective pending` lists what is kept here")

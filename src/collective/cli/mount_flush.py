@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from collective.cli.calls import LARGE_CHANGE_SECONDS
+from collective.cli.calls import ask_mounts
 from collective.cli.printing import note
 from collective.core.errors import CollectiveError, Unreachable
 from collective.daemon.commands.control import open_control
@@ -18,19 +17,20 @@ from collective.daemon.unsent_changes import read_unsent
 from collective.mount.journal.directory import unfinished_journals
 from collective.wire import control_pb2
 
-NOTABLE_WAIT_SECONDS = 2.0
 UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy from the mount itself"
 
 
 def flush_mounts(home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True) -> str:
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
-    lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, these get only
-    a few seconds."""
-    request = control_pb2.FlushMountsRequest(paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads)
+    lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, it gives up
+    when they stall."""
+    request = control_pb2.FlushMountsRequest(
+        paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads, awaits_backlog=True
+    )
 
     async def ask() -> str:
         async with open_control(home, need_running=True) as control:
-            return await _ask(control, request)
+            return await ask_mounts(control, request)
 
     with _noting_unsent(home):
         if _may_have_unsent(home):
@@ -46,22 +46,12 @@ async def flush_before_put(home: HomeFolder, owner: str, control: CoordinatorCal
             raise Unreachable("no coordinator is running")
         for some in portions(paths if _may_have_unsent(home) else (), len):
             request = control_pb2.FlushMountsRequest(paths=some, owner=owner, open_files=True, awaits_uploads=True)
-            if await _ask(control, request):
+            if await ask_mounts(control, request):
                 return
 
 
 def _may_have_unsent(home: HomeFolder) -> bool:
     return bool(home.client_name or unfinished_journals(home.mounts))
-
-
-async def _ask(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
-    timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
-    try:
-        return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
-    except Unreachable as error:
-        return error.message
-    finally:
-        timer.cancel()
 
 
 @contextmanager

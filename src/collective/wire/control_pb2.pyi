@@ -2655,6 +2655,7 @@ class FlushMountsRequest(_message.Message):
     OPEN_FILES_FIELD_NUMBER: _builtins.int
     AWAITS_UPLOADS_FIELD_NUMBER: _builtins.int
     CHANGED_NAMES_FIELD_NUMBER: _builtins.int
+    AWAITS_BACKLOG_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     recursive: _builtins.bool
     """also everything below them"""
@@ -2662,6 +2663,8 @@ class FlushMountsRequest(_message.Message):
     """also files that a program is still writing"""
     awaits_uploads: _builtins.bool
     """however long they take, unless they fail"""
+    awaits_backlog: _builtins.bool
+    """for as long as the mount makes progress with earlier changes"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -2677,10 +2680,11 @@ class FlushMountsRequest(_message.Message):
         open_files: _builtins.bool = ...,
         awaits_uploads: _builtins.bool = ...,
         changed_names: _abc.Iterable[_builtins.bytes] | None = ...,
+        awaits_backlog: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_backlog", b"awaits_backlog", "awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

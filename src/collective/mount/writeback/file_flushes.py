@@ -220,6 +220,12 @@ class FileFlusher:
                 tickets += places
         return queue.schedule.first_independent(tickets)
 
+    def progress(self, queue: StoreQueue, upto: int) -> tuple[int, int]:
+        """A value that changes while anything up to the ticket `upto` is committed or uploaded; retries aside."""
+        healthy = (one for ino, one in self._under_way.items() if ino not in self.waiting and not one.refusals)
+        reads = sum(one.reads for one in healthy if one.queue is queue and one.item.ticket <= upto)
+        return sum(ticket <= upto for ticket in queue.all_tickets()), reads
+
     def is_under_way(self, ino: int) -> bool:
         """Whether a content of the file is being sent."""
         return ino in self._under_way
@@ -384,7 +390,7 @@ class FileFlusher:
         while flush.item.change is None:
             earlier, cause = cause, None
             try:
-                change = await self._uploads.operation_for(frozen, is_stored=flush.is_stored)
+                change = await self._uploads.operation_for(frozen, is_stored=flush.is_stored, on_read=flush.count_read)
                 if flush.turn is not None and not pause:
                     await is_set_within(flush.turn, CLOSE_SECONDS)
                 flush.check_not_cancelled()

@@ -34,6 +34,10 @@ class Flush:
     refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
+    reads: int = 0  # by its uploads, which read as fast as they send
+
+    def count_read(self) -> None:
+        self.reads += 1
 
     @property
     def is_awaited(self) -> bool:

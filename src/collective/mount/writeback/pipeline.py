@@ -25,7 +25,7 @@ from collective.catalog import Reader
 from collective.catalog.commit.preconditions import named_places
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.core.errors import CollectiveError, Full, NotFound, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
@@ -52,6 +52,7 @@ holder may take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
 restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
+STALL_SECONDS = 30.0  # without progress or failure; a slow disk answers the uploads in flight all at once
 REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 20.0, MIB
 """How long the upload of a file goes on after it is replaced or removed. Without its content others find it empty
 under its first name, or miss a save by rename (cancellation). Shorter than a write waits for room in the journal."""
@@ -589,6 +590,8 @@ class WriteBack:
                 return
             if request.awaits_uploads:
                 await self._finished_unless_failing(queue, tickets, files)
+            elif request.awaits_backlog:
+                await self._finished_while_progressing(queue, tickets)
             else:
                 await self._finished_unless_stalled(queue, tickets, is_patient=True)
 
@@ -612,6 +615,24 @@ class WriteBack:
             if not is_stuck and self._contents.waiting.keys().isdisjoint(inos):
                 worked_at = now()
             elif now() >= worked_at + UPLOAD_SECONDS:
+                raise Unreachable(self.trouble or "an earlier change waits for its upload")
+
+        await queue.finished(tickets, check)
+
+    async def _finished_while_progressing(self, queue: StoreQueue, tickets: Sequence[int]) -> None:
+        """Raises: Unreachable when nothing up to these tickets makes progress, or they wait for room."""
+        now, upto = asyncio.get_running_loop().time, max(tickets)
+        seen, progressed_at = self._contents.progress(queue, upto), now()
+
+        def check() -> None:
+            nonlocal seen, progressed_at
+            if now() >= progressed_at + TICK_SECONDS and (progress := self._contents.progress(queue, upto)) != seen:
+                seen, progressed_at = progress, now()
+            failures = self._contents.waiting.values()
+            is_late = now() >= progressed_at + (UPLOAD_SECONDS if failures else STALL_SECONDS)
+            lacks_room = any(isinstance(error, Full) for error in failures)
+            is_stalled = (is_late or lacks_room) and self._contents.is_stalled(queue, upto, is_late=is_late)
+            if is_stalled or now() >= progressed_at + STALL_SECONDS:
                 raise Unreachable(self.trouble or "an earlier change waits for its upload")
 
         await queue.finished(tickets, check)

@@ -172,7 +172,9 @@ class Uploads:
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self.close = self._small_reads.close
 
-    async def operation_for(self, frozen: FrozenContent, *, is_stored: bool) -> submit_pb2.StagedOperation:
+    async def operation_for(
+        self, frozen: FrozenContent, *, is_stored: bool, on_read: Callable[[], None]
+    ) -> submit_pb2.StagedOperation:
         """Return when a node has the content; `is_stored`: it is the same as its base. Raises: CollectiveError."""
         if is_stored:
             return self._change(frozen, frozen.base.to_content())
@@ -183,8 +185,13 @@ class Uploads:
                 data = bytearray(frozen.size_bytes)
                 await plain.read(0, memoryview(data))
                 return self._change(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
+
+            async def read_plain(offset: int, into: memoryview) -> None:
+                await plain.read(offset, into)
+                on_read()
+
             encrypted = await self._committer.upload(
-                PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
+                PlainContent(frozen.store_id, frozen.size_bytes, read_plain, frozen.changed(), frozen.previous)
             )
         change = self._change(frozen, encrypted.content)
         change.layout.CopyFrom(encrypted.layout)

@@ -29,6 +29,7 @@ from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
+from collective.net.commit_paths import files_of, flush_before
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named
 from collective.transfer.feeds.sync import EntryTaker
@@ -115,7 +116,7 @@ class PathChangeService:
         """As `_commit`, with the `refusals`."""
         reply = await self._commit(caller, request)
         if request.WhichOneof("change") in ("move_path", "remove_path"):
-            names = [posixpath.basename(path.rstrip(b"/")) for path in _flush_before(request).paths]
+            names = [posixpath.basename(path.rstrip(b"/")) for path in flush_before(request).paths]
             await self._flush(control_pb2.FlushMountsRequest(changed_names=names))
         reply.notes.extend(refusals := self.refusals())
         reply.refused_by_members = bool(refusals)
@@ -136,8 +137,8 @@ class PathChangeService:
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
             return reply
-        insists = bool(_files_of(request)) and self.submit.commits(store)
-        is_flushed = await self._flush(_flush_before(request), insists=insists)
+        insists = bool(files_of(request)) and self.submit.commits(store)
+        is_flushed = await self._flush(flush_before(request), insists=insists)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
@@ -400,27 +401,10 @@ def _parts(plan: Plan) -> deque[slice]:
     return parts
 
 
-def _flush_before(request: control_pb2.CommitRequest) -> control_pb2.FlushMountsRequest:
-    """Covers what the change may read or write."""
-    kind = request.WhichOneof("change") or ""
-    change = getattr(request, kind)
-    if files := _files_of(request):
-        return control_pb2.FlushMountsRequest(paths=[file.path for file in files], owner=change.owner, open_files=True)
-    paths = [change.source if kind in ("move_path", "copy_path") else change.path]
-    if destination := getattr(change, "destination", b""):  # it may be the folder that takes the source
-        paths += [destination, posixpath.join(destination, posixpath.basename(paths[0]))]
-    recursive = kind in ("remove_path", "check_removal", "restore_removed")
-    return control_pb2.FlushMountsRequest(paths=paths, owner=change.owner, recursive=recursive)
-
-
-def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFile]:
-    return [request.put_file] if request.HasField("put_file") else request.put_many.files
-
-
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
     were refused, or it may lack entries: the owner may not have those files, and `put --move` must keep the source."""
-    files = _files_of(request)
+    files = files_of(request)
     operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)
     if not reply.staged and brought < sum(not stat.S_ISDIR(file.mode) for file in files):

@@ -45,7 +45,7 @@ WAIT_SECONDS = 2.0  # a request for a lease is answered after this long, granted
 RETRY_MILLISECONDS = 20
 COMPARE_AND_SET_WAIT_SECONDS = 10.0
 RECALL_SECONDS = 15.0  # a holder that renews and does not answer for so long has its connection cut
-FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fail
+FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fail or stall
 RECONNECT_SECONDS = 1.0  # a mount dials at least this often
 STOP_SECONDS = 2.0
 LEASES_PER_RECALL = 1024  # 47 KiB at most, of the 64 that a request may have
@@ -246,7 +246,7 @@ class LeaseService:
 
     async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
         """Passes over a mount that is too old to know the call, or was suspended while it rested."""
-        seconds = FLUSH_SECONDS if request.awaits_uploads else RECALL_SECONDS
+        seconds = FLUSH_SECONDS if request.awaits_uploads or request.awaits_backlog else RECALL_SECONDS
         call = asyncio.ensure_future(FLUSH.ask(connection, request, seconds))
         try:
             while not call.done() and (left := self.table.lapses_in(session, self._clock.monotonic())):
