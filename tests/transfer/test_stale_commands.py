@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -24,10 +25,12 @@ def service(members: World) -> PathChangeService:
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE], "bob@media.collective")
     put(alice, b"/media/file", b"old")
     members.flow()
-    taker = Mock(await_head=AsyncMock(side_effect=lambda *_: members.flow()))
+    taker = Mock(await_head=AsyncMock(side_effect=lambda *_: members.flow() or True))
     uploads = Mock(begin=AsyncMock(return_value=control_pb2.BeginUploadReply()))
     address = FederatedAddress("coord", bob.domain)
-    return PathChangeService(bob.catalog, bob.submit, bob.numbers, uploads, address, taker, is_gossiping=lambda: True)
+    return PathChangeService(
+        bob.catalog, bob.submit, bob.numbers, uploads, address, taker, may_answer=lambda owner: owner != bob.domain
+    )
 
 
 async def commit(service: PathChangeService, **change: Any) -> control_pb2.CommitReply:
@@ -57,3 +60,36 @@ async def test_a_command_says_that_it_went_on_without_a_mounts_changes(
     assert "unsent changes" in " ".join(reply.notes)
     with pytest.raises(NotFound, match="unsent changes"):
         await commit(service, remove_path=control_pb2.RemovePath(path=b"/media/new"))
+
+
+@pytest.mark.parametrize("store", [b"/media", b"/new"])
+async def test_the_first_get_sees_a_file_that_this_home_missed(
+    members: World, service: PathChangeService, store: bytes
+) -> None:
+    alice = members.members["alice"].catalog
+    datastores.create_datastore(alice.writer, b"/new", 0, 0, {})
+    datastores.grant(alice.writer, b"/new", [feed_pb2.READ], "bob@media.collective")
+    put(alice, store + b"/missed")
+    for _ in range(2):
+        assert not (await service.catch_up(Mock(), control_pb2.CatchUpRequest(path=store))).behind
+    reader = service.catalog.reader
+    asked = [call.args[1] for call in service.taker.await_head.await_args_list if call.args[0] == alice.own_domain]
+    assert asked == [
+        reader.active_members()[alice.own_domain].feed_id,
+        reader.tree.resolve(store + b"/missed").store_id,
+    ]
+
+
+async def test_get_asks_again_after_a_wait_that_timed_out(service: PathChangeService) -> None:
+    request = control_pb2.CatchUpRequest(path=b"/media/file")
+    service.taker.await_head = AsyncMock(return_value=False)
+    assert (await service.catch_up(Mock(), request)).behind == ["alice.media.collective"]
+    service.taker.await_head.return_value = True
+    assert not (await service.catch_up(Mock(), request)).behind
+
+
+async def test_no_command_waits_for_a_dead_owner(service: PathChangeService) -> None:
+    service = replace(service, may_answer=lambda owner: False)
+    await service.catch_up(Mock(), control_pb2.CatchUpRequest(path=b"/"))
+    await service.begin_upload(Mock(), control_pb2.BeginUploadRequest(path=b"/media/file"))
+    service.taker.await_head.assert_not_awaited()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,10 @@ from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance, Failures
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutOptions, PutResult, put_path
 from collective.daemon.commands.warm import WarmResult, warm_path
+from collective.daemon.coordinator_calls import over_socket
+from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
+from collective.wire import control_pb2
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
 NOTABLE_WAIT_SECONDS = 2.0  # the rate that `put` shows is that of storing in this home
@@ -253,6 +256,8 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
     home = current_home()
     path, owner = path_and_owner(address, home.known_domains())
     to_stdout = destination == "-"
+    for member in run(_catch_up(home, path, owner)):
+        note(f"this home may still lack changes of {member}: files may be old or missing")
     if unsent_reason := flush_mounts(home, path, owner) if at is None else "":
         note(f"a mount cannot send its changes of {address}: {unsent_reason}")
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
@@ -269,6 +274,17 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
         result.failures.raise_first("could not be fetched")
     if gap:
         raise gap
+
+
+async def _catch_up(home: HomeFolder, path: bytes, owner: str) -> Sequence[str]:
+    """The owners whose changes have not arrived in time. `get` also works without a coordinator, or an older one."""
+    if home.socket.exists():
+        with suppress(CollectiveError):
+            async with over_socket(home.socket) as control:
+                if control is not None:
+                    request = control_pb2.CatchUpRequest(path=path, owner=owner)
+                    return (await control.call(request, control_pb2.CatchUpReply)).behind
+    return ()
 
 
 def _gap(result: GetResult, unsent_reason: str) -> Unreachable | None:

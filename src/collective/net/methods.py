@@ -217,6 +217,7 @@ RPC: Mapping[str, Method] = {
     "Control/ListRemoved": Method(LOOKING, learns="what was removed, and by whom"),
     "Control/EmptyTrash": Method(OWNER, changes="removed files and earlier versions: they are gone for good"),
     "Control/ListFilesAt": Method(LOOKING, learns="names as they were"),
+    "Control/CatchUp": Method(OWNER, learns="whose changes have not arrived"),
     "Control/FlushMounts": Method(OWNER, learns="why mounts cannot send their changes"),
     "Control/ListPending": Method(LOOKING, learns="changes that their owners have not taken"),
     "Control/DiscardPending": Method(OWNER, changes="those that were refused: they are given up"),

@@ -119,7 +119,7 @@ class CoordinatorServices:
             address,
             self.taker,
             refusals=self.refusals,
-            is_gossiping=self.gossip.is_running,
+            may_answer=self.gossip.may_answer,
         )
         grants = GrantService(catalog, context.coordinators, address)
         reach = self._reach_service()
@@ -158,6 +158,7 @@ class CoordinatorServices:
             "ListVersions": paths.list_versions,
             "ListPending": paths.list_pending,
             "DiscardPending": paths.discard_pending,
+            "CatchUp": paths.catch_up,
             "FlushMounts": paths.flush_mounts,
             "RetryPending": paths.retry_pending,
             "Status": self.status.status,

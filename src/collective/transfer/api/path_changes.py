@@ -23,12 +23,14 @@ from blake3 import blake3
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.models import path_text
+from collective.catalog.permissions import path_covers
 from collective.catalog.requests import planners, versions
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
+from collective.core.tasks import run_all
 from collective.net.commit_paths import files_of, flush_before
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named
@@ -43,7 +45,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
-CATCH_UP_SECONDS = 10.0  # `put --move` waits so long for the owner's entries, then keeps its sources
+CATCH_UP_SECONDS = 10.0  # `put --move` and `get` wait so long for the owner's entries
 NOTES_PER_REPLY = 20
 UNSENT = "a mount may have unsent changes there, which this command did not see; check with `collective pending`"
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
@@ -63,9 +65,9 @@ class PathChangeService:
     """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
     """Why no other home will take what is stored here."""
-    is_gossiping: Callable[[], bool] = bool
-    """False in a command's own process, where no entries arrive."""
-    _synced: dict[bytes, int] = field(default_factory=dict)  # by DataStore, its owner's `life` at `_sync_once`
+    may_answer: Callable[[str], bool] = lambda domain: False
+    """Whether entries may arrive from a member; never in a command's own process."""
+    _synced: dict[bytes, tuple[int, bool]] = field(default_factory=dict)  # by feed: its owner's life, and the success
     _counting: asyncio.Lock = field(default_factory=asyncio.Lock)  # concurrent uploads share one count for a quota
 
     # ------------------------------------------------------------ contents
@@ -261,14 +263,46 @@ class PathChangeService:
     async def _sync_once(self, store: DataStore) -> DataStore:
         """Wait briefly for another owner's entries, once after each start of either home: the owner never judges what
         a plan finds done already, or copies from. Returns the DataStore as it is then."""
-        if store.owner == self.own_address.domain or not store.readable or not self.is_gossiping():
+        if not store.readable or not self.may_answer(store.owner):
             return store
-        life = self.submit.outbox_sender.life
-        if store.feed_id not in self._synced or life(store) not in (0, self._synced[store.feed_id]):
-            await self.taker.await_head(store.owner, store.feed_id, ENTRY_SECONDS)
-            self._synced[store.feed_id] = life(store)
-            return self.catalog.reader.store(store.feed_id)
-        return store
+        await self._sync_feed(store.owner, store.feed_id, ENTRY_SECONDS, retries=False)
+        return self.catalog.reader.store(store.feed_id)
+
+    async def _sync_feed(self, owner: str, feed_id: bytes, timeout_seconds: float, *, retries: bool = True) -> bool:
+        """Whether this home has had all of a feed since the last start of either home. It waits for that once; if it
+        `retries`, also after a failure, provided the owner is reachable."""
+        reachable = self.submit.outbox_sender.reachable
+        life, (known_life, is_synced) = reachable(owner), self._synced.get(feed_id, (None, False))
+        if known_life is None or life not in (0, known_life) or (retries and life and not is_synced):
+            is_synced = await self.taker.await_head(owner, feed_id, timeout_seconds)
+            self._synced[feed_id] = reachable(owner), is_synced
+        return is_synced
+
+    async def catch_up(self, caller: Caller, request: control_pb2.CatchUpRequest) -> control_pb2.CatchUpReply:
+        """As `_sync_once`, for a command that reads the database itself. Member feeds come first: they define
+        DataStores and grant rights."""
+        reader, named, reply = self.catalog.reader, self._owner(request.owner), control_pb2.CatchUpReply()
+
+        def stores() -> list[DataStore]:
+            shown = (
+                (one, one.path if named else reader.tree.shown_path(one))
+                for one in reader.datastores()
+                if not one.is_deleted
+            )
+            return [one for one, path in shown if path_covers(path, request.path) or path_covers(request.path, path)]
+
+        async def sync(owner: str) -> None:
+            if is_synced := await self._sync_feed(owner, members[owner].feed_id, ENTRY_SECONDS):
+                followed = reader.feeds_for(self.own_address.domain, self.catalog.clock.wall())
+                feeds = followed & {one.feed_id for one in stores() if one.owner == owner}
+                is_synced = all(await run_all(self._sync_feed(owner, one, CATCH_UP_SECONDS) for one in feeds))
+            if not is_synced and self.submit.outbox_sender.reachable(owner):
+                reply.behind.append(owner)
+
+        members = reader.active_members()
+        owners = {named} if named else {one.owner for one in stores()} or set(members)
+        await run_all(map(sync, filter(self.may_answer, owners & members.keys())))
+        return reply
 
     async def _catch_up(self, store: DataStore) -> bool:
         """Whether this home shows every change that was committed before the call."""

@@ -141,8 +141,10 @@ class GossipDriver:
         """The members that are connected and have no entries that this one lacks."""
         return frozenset(domain for domain, state in self.states().items() if state.connected and state.caught_up)
 
-    def is_running(self) -> bool:
-        return self._running is not None
+    def may_answer(self, domain: str) -> bool:
+        """Whether gossip runs, and another member is reachable or has not been judged since the start."""
+        peer = self._engine.membership.peers.get(domain)
+        return self._running is not None and peer is not None and peer.state in (*REACHABLE, State.UNKNOWN)
 
     def life(self, domain: str) -> int:
         """A number that differs at each start of a member; 0 while it cannot be reached."""
