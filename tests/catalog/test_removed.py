@@ -16,6 +16,7 @@ from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests import packed_map, versions
 from collective.catalog.requests.removed import list_removed
+from collective.catalog.requests.second_names import ENTRIES_BEFORE
 from collective.catalog.retention import release
 from collective.core import spool
 from collective.core.errors import Conflict, NotFound
@@ -534,3 +535,43 @@ def test_a_file_that_a_link_replaced_keeps_its_newest_versions(alice: Catalog) -
     commit_path(alice, operation_id(), control_pb2.PutFile(path=path, mode=stat.S_IFLNK, symlink_target=b"x"), "")
     release.release_ended(alice.writer, alice.reader.datastores()[0].feed_id, release.Rule(release.ALL_OF_THEM, 1), 0)
     assert len(versions.list_versions(alice.writer, path)) == 1
+
+
+@pytest.mark.parametrize(
+    ("removed", "asked"), [(b"album/a", b"album/a"), (b"album/a", b"album"), (b"album", b"album")], ids=bytes.decode
+)
+def test_a_hard_link_comes_back_after_its_last_name_went_too(
+    federation: TestFederation, alice: Catalog, removed: bytes, asked: bytes
+) -> None:
+    """As a film's name in the library, after the download that it was linked to is cleared away."""
+    original, names = b"/photos/2026/summer/one.jpg", (b"/photos/album/a", b"/photos/album/b")
+    put(alice, b"/photos/album/notes", b"notes")
+    for name in names:
+        commit_path(alice, operation_id(), control_pb2.PutFile(path=name, same_file=original), "")
+    before = names_and_sizes(alice)
+    remove(alice, names[1])
+    remove(alice, b"/photos/" + removed)
+    federation.clock.advance(HOUR)
+    remove(alice, original)
+    bring_back(alice, b"/photos/" + asked)
+    restored, after = alice.reader.tree.resolve(names[0]), names_and_sizes(alice)
+    assert alice.reader.tree.content(restored) == Inline(b"one")
+    assert after[names[0]] == before[names[0]]
+    assert restored.link_count == (2 if asked == b"album" else 1)
+    assert original not in after
+
+
+def test_a_repeated_restore_brings_no_temporary_name(federation: TestFederation, alice: Catalog) -> None:
+    """git and mail programs rename by a link and an unlink."""
+    put(alice, b"/photos/mail/temporary", b"letter")
+    link = control_pb2.PutFile(path=b"/photos/mail/letter", same_file=b"/photos/mail/temporary")
+    commit_path(alice, operation_id(), link, "")
+    remove(alice, link.same_file)
+    for number in range(ENTRIES_BEFORE):
+        put(alice, b"/photos/%d" % number, b"other")
+    federation.clock.advance(HOUR)
+    remove(alice, link.path)
+    bring_back(alice, b"/photos/mail")
+    with pytest.raises(Conflict, match="stands there again"):
+        bring_back(alice, b"/photos/mail")
+    assert link.same_file not in names_and_sizes(alice)

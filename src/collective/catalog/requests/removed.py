@@ -29,7 +29,13 @@ from collective.catalog.requests.planner import (
     locate,
     shown_path,
 )
-from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names, removed_links
+from collective.catalog.requests.second_names import (
+    PAUSE_NS,
+    bring_names_alone,
+    bring_second_names,
+    in_trash,
+    removed_links,
+)
 from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
@@ -251,8 +257,7 @@ class _Restore:
         """An inode as it was removed, or as it stands; None when it is not kept, or a queued change removes it."""
         writer, store = self._plan.writer, self._plan.store
         if committed_mode(writer, store, number) is None:
-            query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
-            return self._past.as_removed(store, number, writer.database.value(query, store.store_number, number) or 0)
+            return in_trash(self._plan, number)
         try:
             return self._plan.tree.get(located(store, number)), None
         except NotFound:

@@ -6,10 +6,13 @@ Only the entries that removed these names have them.
 from __future__ import annotations
 
 import stat
-from collections.abc import Generator, Iterator, Set
+from collections.abc import Container, Generator, Iterator, Set
 
 from collective.catalog.entries.entry import parse_entry
+from collective.catalog.models import Node
+from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
+from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
@@ -47,7 +50,7 @@ def bring_second_names(
     elsewhere: bool,
 ) -> Iterator[None]:
     """Link the files that a plan restores under the other names that were removed between two changes; an entry at each
-    step. And files that have kept a name elsewhere, under those that they had in the restored folders: these must have
+    step. And files that kept a name elsewhere, under those that they had in the restored folders: these must have
     been removed after `since_ns`.
 
     `brought`: earlier -> new inode number of every restored file and folder. `elsewhere`: only names inside restored
@@ -63,21 +66,18 @@ def bring_second_names(
         with plan.writer.database.change():
             for operation in reversed(operations):  # of several files that had a name, the last gets it
                 name = operation.unlink
-                number = brought.get(name.inode) if operation.HasField("unlink") else None
-                if number is None and _is_lost(plan, operation, brought, since_ns):
-                    number = name.inode
-                if number is None or (elsewhere and name.parent not in brought):
+                is_wanted = name.inode in brought or _is_lost(plan, operation, brought, since_ns)
+                if not (operation.HasField("unlink") and is_wanted) or (elsewhere and name.parent not in brought):
                     continue
                 parent = brought.get(name.parent) or name.parent
-                has_folder = name.parent in brought or committed_mode(plan.writer, plan.store, parent) is not None
-                if has_folder and (parent, name.name) not in plan.made and plan.child(parent, name.name) is None:
-                    plan.link(number, parent, name.name)
+                if name.parent in brought or committed_mode(plan.writer, plan.store, parent) is not None:
+                    _bring_name(plan, name.inode, parent, name.name, brought)
 
 
 def bring_names_alone(
     plan: Planner, names: list[bytes], to_names: list[bytes], destination: bytes, since_ns: int = 0
 ) -> Iterator[None]:
-    """Link files that have other names still: under the name at a path, restored to `destination` (its names are
+    """Restore files that kept other names: under the name at a path, restored to `destination` (its names are
     `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
     at each step."""
     try:
@@ -91,19 +91,30 @@ def bring_names_alone(
             to_names = plan.file_place(destination, to_names, names[-1])
     elif standing is not None and names == to_names:
         found = yield from _removed_names(plan, _folders_in(plan, standing), since_ns=since_ns)
+    brought: PackedMap[int] = PackedMap()
     with plan.writer.database.change():
         for name in found:
             parent, free = name.parent, name.name
             if names != to_names:
                 parent, free = plan.directory(to_names[:-1], make=True), to_names[-1]
-            if (parent, free) not in plan.made and plan.child(parent, free) is None:
-                plan.link(name.inode, parent, free)
+            _bring_name(plan, name.inode, parent, free, brought)
+
+
+def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: PackedMap[int]) -> None:
+    """Give a file a name, if that is free. A file in the trash is restored, and added to `brought`."""
+    if (parent, name) in plan.made or plan.child(parent, name) is not None:
+        return
+    if number in brought or committed_mode(plan.writer, plan.store, number) is not None:
+        plan.link(brought.get(number) or number, parent, name)
+    elif kept := in_trash(plan, number):
+        node, content = kept
+        brought[number] = copy_node(plan, node, parent, name, content)
 
 
 def _removed_names(
     plan: Planner, folders: Set[int], wanted: bytes | None = None, since_ns: int = 0
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
-    """Names that went last from `folders`, of files that have others still, the newest first; or the `wanted` one.
+    """Names that went last from `folders`, of files that kept others, the newest first; or the `wanted` one.
 
     Such a removal is noted in its entry alone. An entry at each step, the newest first. With `since_ns`, when they only
     accompany removed files, not the old names of renames.
@@ -127,7 +138,7 @@ def _removed_names(
                 found.pop()
             if not operation.HasField("unlink") or name.parent not in folders or wanted not in (None, name.name):
                 continue
-            if not _is_file(plan, name.inode):
+            if not _kept_another_name(plan, name, outside=() if wanted else folders):
                 continue
             if found and last_ns - operation.time_nanoseconds > PAUSE_NS:
                 return found
@@ -151,19 +162,33 @@ def _folders_in(plan: Planner, number: int) -> set[int]:
 
 
 def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedMap[int], since_ns: int) -> bool:
-    """Whether it took a name in a restored folder from a file that is still there."""
+    """Whether it took a name in a restored folder from a file that kept another."""
     return (
         operation.HasField("unlink")
         and operation.unlink.parent in brought
         and operation.time_nanoseconds >= since_ns
-        and _is_file(plan, operation.unlink.inode)
+        and _kept_another_name(plan, operation.unlink, outside=brought)
     )
 
 
-def _is_file(plan: Planner, number: int) -> bool:
-    """Whether an inode is there and no folder."""
-    mode = committed_mode(plan.writer, plan.store, number)
-    return mode is not None and not stat.S_ISDIR(mode)
+def _kept_another_name(plan: Planner, removal: feed_pb2.Unlink, *, outside: Container[int] | PackedMap[int]) -> bool:
+    """Whether the unlinked inode is a file that still exists, or is in the trash under another name `outside` some
+    folders. What was removed from these comes back with them, or is meant to stay removed."""
+    if (mode := committed_mode(plan.writer, plan.store, bounded(removal.inode))) is not None:
+        return not stat.S_ISDIR(mode)
+    query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
+    last = plan.writer.database.row(query, plan.store.store_number, bounded(removal.inode))
+    if last is None or last == (removal.parent, removal.name) or last[0] in outside:
+        return False
+    kept = in_trash(plan, removal.inode)
+    return kept is not None and not kept[0].is_directory
+
+
+def in_trash(plan: Planner, number: int) -> tuple[Node, feed_pb2.Content | None] | None:
+    """An inode as it was removed, and a file's content; None if it is not kept."""
+    query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
+    change = plan.writer.database.value(query, plan.store.store_number, number) or 0
+    return PastTree(plan.writer.reader, 0).as_removed(plan.store, number, change)
 
 
 def _entries_back(plan: Planner, first: int, last: int) -> Iterator[tuple[int, list[feed_pb2.TreeOperation]]]:
