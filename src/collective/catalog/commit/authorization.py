@@ -77,7 +77,10 @@ class WritersRights:
                 return [(feed_pb2.WRITE, operation.link.parent), *self._at(operation.link.inode)]
             case "unlink":
                 change = operation.unlink
-                return self._taking(change.parent, self._view.child(change.parent, change.name))
+                needed = self._taking(change.parent, self._view.child(change.parent, change.name))
+                # another file that it expects is linked there next
+                linked = {one.content.inode for one in operation.expectations} - {0, change.inode}
+                return needed + [right for number in linked for right in self._at(number)]
             case "rename":
                 rename = operation.rename
                 needed = self._taking(rename.from_parent, self._view.child(rename.from_parent, rename.from_name))

@@ -14,7 +14,7 @@ import errno
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
 
-from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, named_places, token_of
+from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, expectation_of, named_places
 from collective.catalog.database.connection import Database
 from collective.catalog.queries.reader import Reader
 from collective.wire import feed_pb2, submit_pb2
@@ -53,6 +53,7 @@ def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
             yield kind, inode
     for place in named_places(operation):
         yield from (place, ("names", place[0]))
+    yield from ((one.link.parent, one.link.name) for one in operation.expectations if one.HasField("link"))
     if size_bytes := content_of(operation).size_bytes:
         yield "size", size_bytes
 
@@ -67,7 +68,7 @@ def _needed_keys(view: CommitView | None, operation: feed_pb2.TreeOperation) -> 
     if operation.rename.replaced_inode:
         yield "set_content", operation.rename.inode
     for expected in (one.content for one in operation.expectations if one.HasField("content")):
-        yield "set_content", expected.inode
+        yield from (("set_content", expected.inode), ("create", expected.inode), ("inode", expected.inode))
     # It may be the original of a copy. Other removals must pass: a database's journal that stays would be rolled back.
     if view and operation.HasField("unlink") and (node := view.node(removed)):
         yield "size", node.size_bytes
@@ -187,9 +188,7 @@ class DiscardedChanges:
             self._links[link.inode] = feed_pb2.ExpectedLink(parent=link.parent, name=link.name, inode=link.inode)
             return
         inode, content = operation.set_content.inode, operation.set_content.content
-        after = feed_pb2.ExpectedContent(inode=inode, version_id=content.version_id)
-        if not content.version_id:
-            after.inline_hash = token_of(content)
+        after = expectation_of(inode, content).content
         before = next((one.content for one in operation.expectations if one.content.inode == inode), after)
         self._contents[inode] = before, after
 

@@ -46,6 +46,14 @@ def token_of(content: feed_pb2.Content) -> bytes:
     return content.version_id or blake3(content.inline).digest()
 
 
+def expectation_of(inode: int, content: feed_pb2.Content) -> feed_pb2.Expectation:
+    """That a file has this content."""
+    expected = feed_pb2.ExpectedContent(inode=inode, version_id=content.version_id)
+    if not content.version_id:
+        expected.inline_hash = token_of(content)
+    return feed_pb2.Expectation(content=expected)
+
+
 def named_places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
     """(parent, name) of the names that a change takes or gives, in that order."""
     match operation.WhichOneof("change"):

@@ -158,6 +158,8 @@ class AppendOnly:
     def _allows_rename(self, change: feed_pb2.Rename) -> bool:
         moved = self._view.existing(change.inode)
         old, new = (change.from_parent, change.from_name), (change.to_parent, change.to_name)
+        if old == new:  # asks whether it may be replaced: `Planner.begin_replacing`
+            return self._may_go(moved, old)
         standing = self._view.child(*new)
         if standing is not None and standing.number != moved.number:
             if change.flags & RENAME_EXCHANGE:

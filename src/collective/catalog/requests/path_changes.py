@@ -79,19 +79,7 @@ def plan_move(plan: Planner, names: list[bytes], request: control_pb2.MovePath) 
         # a rename would leave both names
         raise Conflict("source and destination are one file", "remove the source with rm")
     plan.not_inside(moved, to_parent)
-    rename = feed_pb2.Rename(
-        inode=moved.number,
-        from_parent=parent,
-        from_name=names[-1],
-        to_parent=to_parent,
-        to_name=to_name,
-        replaced_inode=replaced.number if replaced else 0,
-        ctime_nanoseconds=int(plan.now * 1e9),
-    )
-    expectations = []
-    if replaced is not None and stat.S_ISREG(replaced.mode):
-        expectations.append(plan.expected_content(replaced))
-    plan.add(rename=rename, expectations=expectations)
+    plan.rename(moved.number, (parent, names[-1]), (to_parent, to_name), replaced)
 
 
 def plan_directory(plan: Planner, names: list[bytes], request: control_pb2.MakeDirectory) -> None:

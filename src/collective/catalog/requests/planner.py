@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from blake3 import blake3
 
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
-from collective.catalog.commit.preconditions import token_of
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
-from collective.catalog.tree.namespace import located
+from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
@@ -118,10 +118,8 @@ class Planner:
 
     def expected_content(self, node: Node) -> feed_pb2.Expectation:
         """The expectation that a file has its present content."""
-        expected = feed_pb2.ExpectedContent(inode=node.number, version_id=node.version_id or b"")
-        if node.version_id is None:
-            expected.inline_hash = token_of(self.tree.content(node).to_content())
-        return feed_pb2.Expectation(content=expected)
+        content = feed_pb2.Content(version_id=node.version_id or b"")
+        return expectation_of(node.number, content if node.version_id else self.tree.content(node).to_content())
 
     def child(self, parent: int, name: bytes) -> Node | None:
         """The node that has a name now."""
@@ -163,13 +161,41 @@ class Planner:
         change = feed_pb2.SetContent(inode=file.number, content=content, mtime_nanoseconds=mtime_ns)
         self.add(set_content=change, expectations=[self.expected_content(file)])
 
-    def unlink(self, change: feed_pb2.Unlink) -> None:
+    def unlink(self, change: feed_pb2.Unlink, *needed: feed_pb2.Expectation) -> None:
         """Take a name away. Another member may hear of that long after it, and have changed the file: then it stays."""
-        lost = self.child(change.parent, change.name) if self.store.owner != self.writer.own_domain else None
-        expectations = []
+        lost = self.child(change.parent, change.name) if needed or self.store.owner != self.writer.own_domain else None
+        expectations = [*needed]
         if lost is not None and stat.S_ISREG(lost.mode) and lost.link_count == 1:
             expectations.append(self.expected_content(lost))
         self.add(unlink=change, expectations=expectations)
+
+    def rename(self, number: int, old: tuple[int, bytes], new: tuple[int, bytes], replaced: Node | None) -> None:
+        """From one (parent, name) to another. A `replaced` file that changes meanwhile stays."""
+        change = feed_pb2.Rename(
+            inode=number,
+            from_parent=old[0],
+            from_name=old[1],
+            to_parent=new[0],
+            to_name=new[1],
+            replaced_inode=replaced.number if replaced else 0,
+            ctime_nanoseconds=self._time_ns,
+        )
+        expectations = [self.expected_content(replaced)] if replaced and stat.S_ISREG(replaced.mode) else []
+        self.add(rename=change, expectations=expectations)
+        self.made[new] = number
+
+    def begin_replacing(self, parent: int, name: bytes, replaced: Node) -> bytes:
+        """The temporary name under which to create a file that is then renamed over `replaced`.
+
+        Renaming that to itself changes nothing, but is refused if it may not be replaced, and the create with it
+        (docs/protocol/write-queue.md).
+        """
+        self.rename(replaced.number, (parent, name), (parent, name), replaced)
+        probe = self.changes[-1].operation
+        temporary = conflict_name(name, self.writer.own_domain, self._time_ns, probe.id.random, digits=8)
+        probe.ClearField("expectations")  # a changed content would move it to a conflict name
+        probe.expectations.add(link=feed_pb2.ExpectedLink(parent=parent, name=temporary))
+        return temporary
 
     def directory(self, names: list[bytes], *, make: bool) -> int:
         """The number of the directory at a path inside the DataStore, made on the way when asked for.

@@ -6,7 +6,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Sequence
 
-from collective.catalog.commit.preconditions import content_of
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.models import Inline, Node
 from collective.catalog.requests.planner import Planner, locate, shown_path
 from collective.core.errors import Conflict, NotFound, Refused
@@ -23,8 +23,11 @@ def plan_put_many(plan: Planner, names: list[bytes], request: control_pb2.PutMan
         file.owner = request.owner
         if file.same_file:
             further[file.same_file].append(plan.tree.find(file.path, request.owner or None))
+    contents = {file.path: file.content for file in request.files if file.HasField("content")}
     for file in request.files:
-        plan_put(plan, _names_in(plan, file.path, request.owner), file, further[file.path])
+        plan_put(
+            plan, _names_in(plan, file.path, request.owner), file, further[file.path], contents.get(file.same_file)
+        )
 
 
 def _names_in(plan: Planner, path: bytes, owner: str) -> list[bytes]:
@@ -35,10 +38,14 @@ def _names_in(plan: Planner, path: bytes, owner: str) -> list[bytes]:
 
 
 def plan_put(
-    plan: Planner, names: list[bytes], request: control_pb2.PutFile, further: Sequence[Node | None] = ()
+    plan: Planner,
+    names: list[bytes],
+    request: control_pb2.PutFile,
+    further: Sequence[Node | None] = (),
+    linked: feed_pb2.Content | None = None,
 ) -> None:
     """Create a file or replace its content. `further`: what stands at the other names that the request gives it; hard
-    links that are not among them keep the content that they have.
+    links that are not among them keep the content that they have. `linked`: what it stores at `same_file`.
 
     Raises: Conflict, NotFound, Refused, Unreachable (no numbers).
     """
@@ -54,7 +61,7 @@ def plan_put(
         hint = f"to put it inside write {shown_path(request.path, request.owner)}/; else choose another name"
         raise Conflict(f"{shown_path(request.path)} is there and is not a file", hint)
     if request.same_file:
-        _put_name(plan, parent, name, standing, request)
+        _put_name(plan, parent, name, standing, request, linked)
         return
     is_shared = standing and standing.link_count > 1 + sum(node.ino == standing.ino for node in further if node)
     must_split = request.breaks_link and is_shared and standing and standing.number == request.expected_inode
@@ -65,31 +72,13 @@ def plan_put(
     if standing and plan.store.limits.append_only and not is_shared and _has_content(plan, standing, kind, request):
         _set_attributes_and_time(plan, standing, request)  # a new version would be refused
         return
-    if standing is not None and (kind != stat.S_IFREG or not stat.S_ISREG(standing.mode) or is_shared):
-        _check_quota(plan, request)
-        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number))
-        standing = None
-    if standing is None:
-        _create(plan, parent, name, kind, request)
+    if standing is None or kind != stat.S_IFREG or not stat.S_ISREG(standing.mode) or is_shared:
+        _create(plan, parent, name, kind, request, standing)
     else:
         _set_attributes(plan, standing, request)
         if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
             plan.set_content(standing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
-
-
-def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
-    """Before a name is removed for a new file: the owner would commit the removal and refuse the file. What is planned
-    so far counts in full. Raises: Refused, upon which `put` sends each file by itself."""
-    writer, store = plan.writer, plan.store
-    if request.content.size_bytes and (store.limits.quota_bytes or store.limits.member_quotas):
-        xattrs = [*request.xattrs, *(one.operation.set_xattr for one in plan.changes)]
-        more = request.content.size_bytes + sum(content_of(one.operation).size_bytes for one in plan.changes)
-        more += sum(xattr.ByteSize() for xattr in xattrs)
-        used = writer.files_by_member.of(writer.reader, store)
-        left = writer.earlier_by_member.quota_left(writer.reader, store, used, writer.own_domain, more)
-        if left is not None and left.refuses(more):
-            raise Refused(f"no room for {shown_path(request.path)}: {left.message}")
 
 
 def _may_be_stale(plan: Planner) -> bool:
@@ -99,14 +88,19 @@ def _may_be_stale(plan: Planner) -> bool:
     return store.owner != writer.own_domain or writer.is_unverified(store.feed_id)
 
 
-def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile) -> None:
+def _create(
+    plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile, replaced: Node | None = None
+) -> None:
     more: dict[str, object] = {"uid": request.uid, "gid": request.gid, "mtime_nanoseconds": _mtime_ns(request)}
     if kind == stat.S_IFREG:
         more["content"] = request.content
     elif kind == stat.S_IFLNK:
         more["symlink_target"] = request.symlink_target
-    number = plan.create(parent, name, kind | stat.S_IMODE(request.mode or NEW_FILE_MODE), **more)
+    first_name = plan.begin_replacing(parent, name, replaced) if replaced else name
+    number = plan.create(parent, first_name, kind | stat.S_IMODE(request.mode or NEW_FILE_MODE), **more)
     _add_layout(plan, request)
+    if replaced:
+        plan.rename(number, (parent, first_name), (parent, name), replaced)
     for xattr in request.xattrs:
         plan.add(set_xattr=feed_pb2.SetXattr(inode=number, name=xattr.name, value=xattr.value))
 
@@ -138,8 +132,16 @@ def _xattr_changes(plan: Planner, standing: Node, request: control_pb2.PutFile) 
     ]
 
 
-def _put_name(plan: Planner, parent: int, name: bytes, standing: Node | None, request: control_pb2.PutFile) -> None:
-    """One more name of a file that is there, or is made by this plan."""
+def _put_name(
+    plan: Planner,
+    parent: int,
+    name: bytes,
+    standing: Node | None,
+    request: control_pb2.PutFile,
+    content: feed_pb2.Content | None,
+) -> None:
+    """One more name of a file that is there, or is made by this plan. The old name goes only if that file has its
+    `content`."""
     first = _names_in(plan, request.same_file, request.owner)
     number = plan.number_at(first)
     if number is None:
@@ -147,7 +149,10 @@ def _put_name(plan: Planner, parent: int, name: bytes, standing: Node | None, re
     if standing is not None:
         if standing.number == number:
             return
-        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number))
+        if content is None and (node := plan.tree.find(request.same_file, request.owner or None)):
+            content = plan.tree.content(node).to_content() if stat.S_ISREG(node.mode) else None
+        needed = [expectation_of(number, content)] if content is not None else []
+        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number), *needed)
     plan.link(number, parent, name)
 
 
