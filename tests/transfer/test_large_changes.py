@@ -216,3 +216,16 @@ async def test_copies_need_the_right_to_write_at_their_destination(members: Worl
     members.away.add("alice")
     with pytest.raises(Refused, match="may not write"):
         await bob.commit(move_path=control_pb2.MovePath(source=b"/media/bob/old", destination=b"/media/old"))
+
+
+@pytest.mark.parametrize("new", [{"same_file": b"/media/many/1/1"}, {"mode": 0o120777, "symlink_target": b"x"}])
+@pytest.mark.parametrize("before", [OPERATIONS_AT_ONCE - 2, OPERATIONS_AT_ONCE - 1])
+async def test_another_files_refusal_leaves_no_name_half_replaced(turns: Turns, before: int, new: Any) -> None:
+    """It ends the request after its portion."""
+    names = turns.member.names(b"/media/many/0")
+    files = [control_pb2.PutFile(path=b"/media/%d" % number) for number in range(before)]
+    files[0].content.size_bytes = 1  # which it lacks
+    files.append(control_pb2.PutFile(path=b"/media/many/0/0", **new))
+    with pytest.raises(Refused, match="a part of it is done"):
+        await turns.commit(put_many=control_pb2.PutMany(path=b"/media", files=files))
+    assert turns.member.names(b"/media/many/0") == names

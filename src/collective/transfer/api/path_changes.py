@@ -424,11 +424,11 @@ def _reply(
 
 def _parts(plan: Plan) -> deque[slice]:
     """The plan in portions of one call and entry each, between which other changes are committed. A portion grows
-    up to twice its size to keep an inode together with its extended attributes."""
+    up to twice its size to keep an inode together with its names and extended attributes."""
     parts, start = deque[slice](), 0
     while start < len(plan.changes):
         end, limit = start + OPERATIONS_AT_ONCE, min(start + 2 * OPERATIONS_AT_ONCE, len(plan.changes))
-        while end < limit and plan.changes[end].operation.HasField("set_xattr"):
+        while end < limit and plan.changes[end].operation.WhichOneof("change") in ("set_xattr", "link", "rename"):
             end += 1
         parts.append(slice(start, end))
         start = end
