@@ -1113,3 +1113,14 @@ def test_an_exact_put_splits_hard_links(library: Library, source: Path, tmp_path
     library.run("put", "--exact", source, "/media/in")
     library.run("get", "/media/in", tmp_path / "back")
     assert shape(tmp_path / "back") == shape(source)
+
+
+def test_an_exact_put_renames_nothing_for_an_unreadable_source(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library.run("mkdir", "/media/name")
+    (source / "name").touch(0)
+    access = os.access  # root may read everything
+    monkeypatch.setattr(os, "access", lambda path, *more, **named: path != source / "name" and access(path, *more))
+    assert "cannot read" in library.run("put", "--exact", source, "/media", fails=True).stderr
+    assert library.run("ls", "/media").stdout.split() == ["name/"]

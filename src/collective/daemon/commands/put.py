@@ -8,6 +8,7 @@ Small files go in portions: one upload ticket, one connection and one commit for
 from __future__ import annotations
 
 import asyncio
+import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -274,6 +275,8 @@ class _Put:
                 if standing is None or standing.store_id != self.store.feed_id:
                     continue
                 if standing.is_directory != file.is_folder:
+                    if not (stat.S_ISLNK(file.status.st_mode) or os.access(file.source, os.R_OK, effective_ids=True)):
+                        raise Misconfigured("cannot read it, so what is stored keeps its name")
                     if not (file.links_to_destination() or any(nested_datastores(reader, standing))):
                         await self._rename_aside(file.path)
                 elif file.has_content and standing.link_count > 1:
