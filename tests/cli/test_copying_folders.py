@@ -1124,3 +1124,16 @@ def test_an_exact_put_renames_nothing_for_an_unreadable_source(
     monkeypatch.setattr(os, "access", lambda path, *more, **named: path != source / "name" and access(path, *more))
     assert "cannot read" in library.run("put", "--exact", source, "/media", fails=True).stderr
     assert library.run("ls", "/media").stdout.split() == ["name/"]
+
+
+@pytest.mark.parametrize("name", ["above", "above/home", "above/home/identity", "disk"])
+def test_an_exact_get_does_not_rename_the_home_or_its_storage(
+    source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    library = Library(source / "above")
+    (storage := source / "disk" / "storage").mkdir(parents=True)
+    monkeypatch.setattr(local_tree, "own_disks", lambda home: [storage])
+    (tmp_path / "file").touch()
+    library.run("put", tmp_path / "file", f"/media/{name}")
+    assert library.told("get", "--exact", "/media", source, fails=True)["failed"] == [str(source / name)]
+    assert (source / name).is_dir()

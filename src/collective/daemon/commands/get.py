@@ -39,7 +39,7 @@ from collective.daemon.commands.fetch_file import (
     set_xattrs,
     writing_to,
 )
-from collective.daemon.commands.local_tree import own_xattrs
+from collective.daemon.commands.local_tree import overlaps_home, own_xattrs
 from collective.daemon.commands.many_files import (
     RENAMED_ASIDE,
     Advance,
@@ -118,7 +118,7 @@ async def get_path(
                 raise Refused(
                     f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
                 )
-            await _Copy(side, tree, result, home.path, exact=exact).run(node, destination, advance)
+            await _Copy(side, tree, result, home, exact=exact).run(node, destination, advance)
         result.notes = tree.notes if isinstance(tree, PastTree) else []
         result.served_by = side.fetcher.bytes_by_member()
     result.seconds = clock.monotonic() - began
@@ -128,16 +128,17 @@ async def get_path(
 class _Copy:
     """One folder, or one file, on its way."""
 
-    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, spool_folder: Path, *, exact: bool) -> None:
+    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, home: Home, *, exact: bool) -> None:
         self._exact = exact
+        self._home = home
         self._side = side
         self._tree = tree
         self._result = result
-        self._folders: Spool[tuple[Node, Path]] = Spool(spool_folder)
-        self._files: Spool[tuple[Node, Path]] = Spool(spool_folder)
+        self._folders: Spool[tuple[Node, Path]] = Spool(home.path)
+        self._files: Spool[tuple[Node, Path]] = Spool(home.path)
         self._total_bytes = 0
         self._first_names: dict[int, Path] = {}
-        self._other_names: Spool[tuple[Node, Path]] = Spool(spool_folder)
+        self._other_names: Spool[tuple[Node, Path]] = Spool(home.path)
         self._errors: dict[int, CollectiveError] = {}  # by ino
         self._taken: set[Path] = set()  # targets that are named like partial files
 
@@ -199,6 +200,8 @@ class _Copy:
         """Where a folder meets something else; a symbolic link is replaced anyway. Raises: Misconfigured, Full."""
         with writing_to(target):
             if not target.is_symlink() and target.exists() and target.is_dir() != node.is_directory:
+                if overlaps_home(self._home, target):
+                    raise Misconfigured(f"{target} is not renamed: this home has its data there", "fetch it elsewhere")
                 aside = conflict_path(bytes(target), self._side.reader.own_domain, self._side.fetcher.clock.wall())
                 self._result.left_out.add(RENAMED_ASIDE, target.rename(os.fsdecode(aside)))
 

@@ -288,6 +288,13 @@ def part_of_a_home(folder: Path) -> str:
     return ""
 
 
+def overlaps_home(home: HomeFolder, path: Path) -> bool:
+    """Whether a path is above or inside this home's folder, or that of one of its storage nodes."""
+    whole = Path(os.path.realpath(path))
+    folders = (Path(os.path.realpath(folder)) for folder in (home.path, *own_disks(home)))
+    return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in folders)
+
+
 def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], str]:
     """Says why a folder somewhere below `source` is not stored in the library, "" for all others.
 
