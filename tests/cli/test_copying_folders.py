@@ -1137,3 +1137,27 @@ def test_an_exact_get_does_not_rename_the_home_or_its_storage(
     library.run("put", tmp_path / "file", f"/media/{name}")
     assert library.told("get", "--exact", "/media", source, fails=True)["failed"] == [str(source / name)]
     assert (source / name).is_dir()
+
+
+def test_a_name_stays_when_the_quota_refuses_the_file_that_it_would_link_to(library: Library, source: Path) -> None:
+    library.run("datastore", "set", "/media", "--quota", "3kB")
+    (source / "z").write_text("old")
+    library.run("put", source, "/media/in")
+    (source / "a").write_bytes(bytes(4000))
+    subprocess.run(["ln", "-f", "a", "z"], cwd=source, check=True)
+    library.run("put", source, "/media/in", fails=True)
+    assert library.run("ls", "/media/in").stdout.split() == ["z"]
+    library.run("datastore", "set", "/media", "--quota", "5kB")
+    assert library.told("put", "--move", source, "/media/in")["removed"] == 2
+
+
+def test_put_goes_on_after_the_owner_refuses_a_large_file_with_hard_links(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(put, "LEAST_SKIPPED_BYTES", 4000)
+    monkeypatch.setattr(many_files, "PORTION_BYTES", 4000)
+    library.run("datastore", "set", "/media", "--quota", "3kB")
+    subprocess.run("truncate -s 4000 a; echo >b; ln a c; ln b d", shell=True, cwd=source, check=True)
+    result = library.run("put", source, "/media", fails=True)
+    assert library.run("ls", "/media").stdout.split() == ["b", "d"]
+    assert "2 files could not be stored" in str(result.exception)
