@@ -52,14 +52,18 @@ class Inode:
             yield from child.below(path + name, gone=gone)
 
 
+Names = set[tuple[Inode, str, Inode]]  # (folder, name, what has it)
+
+
 class Model:
     def __init__(self, federation: TestFederation, seed: int) -> None:
         self.federation, self.catalog, self.random = federation, federation.catalogs["alice"], Random(seed)
         self.store = datastores.create_datastore(self.catalog.writer, b"/m", 0, 0, {})
         self.root, self.ticks = Inode(FOLDER), count(1)
         self.letters, self.depth = self.random.choice([("ab", 1), ("ab", 2), ("ab", 3), ("abc", 2)])
-        self.pasts: list[tuple[int, dict[Inode, int]]] = []  # time, and the size of each file then
+        self.pasts: list[tuple[int, dict[Inode, int], Names]] = []  # time, and the sizes and names of files then
         self.has_links = False
+        self.unlinked: Names = set()  # while the file had another name
 
     @property
     def tree(self) -> dict[str, Inode]:
@@ -111,6 +115,8 @@ class Model:
         if (inode := folder.names.pop(path[-1])) not in self.tree.values():
             folder.gone.append((path[-1], inode))
             inode.earlier.append((next(self.ticks), inode.size))
+        else:
+            self.unlinked.add((folder, path[-1], inode))
 
     def write(self, path: str, size: int) -> None:
         if file := self.tree.get(path):
@@ -316,11 +322,15 @@ class Model:
                 assert path.startswith(listed), (top, path)
 
     def check_past(self) -> None:
-        """Each file shows with its content of that time, at the place that it had last."""
+        """Each file shows with its content of that time, at the place that it had last, and under its hard links of
+        that time."""
         now_ns = int((self.federation.clock.wall() + 0.5) * 1e9)
-        self.pasts.append((now_ns, {one: one.size for one in self.tree.values()}))
-        at_ns, sizes = self.random.choice(self.pasts)
+        names = {(folder, *named) for folder in self.tree.values() for named in folder.names.items()}
+        self.pasts.append((now_ns, {one: one.size for one in self.tree.values()}, names))
+        at_ns, sizes, names = self.random.choice(self.pasts)
         shown, places = self.shown(PastTree(self.catalog.reader, at_ns)), [*self.root.below(gone=True)]
+        links = names & self.unlinked
+        places += [(at + name, file) for at, one in places for folder, name, file in links if folder is one]
         needed = [(at, one) for at, one in places if any(each in sizes for _, each in one.below(gone=True))]
         assert shown.items() <= {(at, (one.kind, sizes.get(one, 0))) for at, one in needed}
         paths = [at for at, _ in set(needed)]

@@ -10,6 +10,7 @@ from support.catalogs import TestFederation, commit_path, operation_id, plan_pat
 
 from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
+from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import add_numbers
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
@@ -18,6 +19,7 @@ from collective.catalog.requests import packed_map, versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.second_names import ENTRIES_BEFORE
 from collective.catalog.retention import release
+from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core import spool
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
@@ -427,6 +429,21 @@ def test_the_past_never_has_a_later_content(federation: TestFederation, alice: C
     )
     with pytest.raises(NotFound):
         past.content(listed)
+
+
+def test_exchanged_names_both_count_as_renamed(federation: TestFederation, alice: Catalog) -> None:
+    past = PastTree(alice.reader, int(federation.clock.wall() * 1e9))
+    federation.clock.advance(HOUR)
+    folder = b"/photos/2026/summer"
+    request = control_pb2.MovePath(source=folder + b"/one.jpg", destination=folder + b"/two.jpg")
+    plan = plan_path(alice.writer, operation_id(alice.own_domain), request, "")
+    plan.changes[0].operation.rename.flags = RENAME_EXCHANGE
+    now = federation.clock.wall()
+    commit_operations(
+        alice.writer, plan.store.feed_id, plan.changes, actor_domain=alice.own_domain, now=now, compare_and_set=True
+    )
+    assert past.content(past.resolve(folder + b"/two.jpg")) == Inline(b"one")
+    assert past.renamed_from(past.resolve(folder).ino).keys() == {b"one.jpg", b"two.jpg"}
 
 
 def test_queued_changes_do_not_alter_the_past(federation: TestFederation, alice: Catalog) -> None:

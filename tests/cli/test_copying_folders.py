@@ -12,12 +12,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
+from support.homes import wait_for
 from support.memory import folder_in_memory
 from support.power import synced_inodes
 
@@ -1161,3 +1163,39 @@ def test_put_goes_on_after_the_owner_refuses_a_large_file_with_hard_links(
     result = library.run("put", source, "/media", fails=True)
     assert library.run("ls", "/media").stdout.split() == ["b", "d"]
     assert "2 files could not be stored" in str(result.exception)
+
+
+def passed_moment() -> str:
+    """For --at: entries have their times in milliseconds."""
+    moment = datetime.now(UTC)
+    wait_for(lambda: time.time() > moment.timestamp() + 0.002, "a later millisecond")
+    return moment.isoformat()
+
+
+@pytest.mark.parametrize(
+    "change", ["rm a; echo new >a", "ln -f other b", "rm a b; echo 1 >a; echo 2 >b", "rm b; echo 1 >a; echo 2 >b", ""]
+)
+def test_hard_links_come_back_as_they_were(library: Library, source: Path, tmp_path: Path, change: str) -> None:
+    subprocess.run("echo old >a; ln a b; echo other >other", shell=True, cwd=source, check=True)
+    library.run("put", source, "/media/in")
+    before, then = shape(source), passed_moment()
+    subprocess.run(change, shell=True, cwd=source, check=True)
+    library.run(*(("put", source) if change else ("rm", "-r")), "/media/in")
+    assert not library.told("get", "--at", then, "/media/in", tmp_path / "back")["notes"]
+    assert shape(tmp_path / "back") | {b".": before[b"."]} == before
+
+
+def test_get_at_names_what_was_renamed_since(library: Library, source: Path, tmp_path: Path) -> None:
+    """Not what has its name again, nor what came later."""
+    for name in "ab":
+        library.run("mkdir", f"/media/{name}")
+    then = passed_moment()
+    (source / "a").touch()
+    library.run("put", "--exact", source, "/media")
+    library.run("mkdir", "/media/later")
+    for old, new in (("b", "c"), ("c", "b"), ("later", "d")):
+        library.run("mv", f"/media/{old}", f"/media/{new}")
+    (note,) = library.told("get", "--at", then, "/media", back := tmp_path / "back")["notes"]
+    assert note.startswith("renamed since")
+    assert note.endswith(str(back / "a"))
+    assert "renamed since" in str(library.run("get", "--at", then, "/media/a", back, fails=True).exception)

@@ -2,7 +2,8 @@
 
 What is there now, without what came later; with what was removed since, and each file with the content that it had.
 Files and folders that were renamed since stand under their present names: names are not kept, contents are. So a
-folder that was made later shows if something of that time was moved into it.
+folder that was made later shows if something of that time was moved into it. Hard links that were removed since are
+read from the entries.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ import builtins
 import json
 import stat
 from collections.abc import Iterable
+from contextlib import suppress
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
 from collective.catalog.queries.committed_tree import CommittedTree
 from collective.catalog.queries.feed_times import place_to_show
 from collective.catalog.queries.joined_tree import JoinedTree
+from collective.catalog.queries.past_names import PastNames
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
@@ -25,6 +28,7 @@ from collective.wire import feed_pb2
 
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
 FILE_MODE = stat.S_IFREG | 0o644
+RENAMED_SINCE = "renamed since, so look for it under its later name"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
 AND_BELOW = (
@@ -47,6 +51,7 @@ class PastTree:
         self._at_ns = at_ns
         self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
+        self._past_names: dict[bytes, PastNames] = {}  # by DataStore
         self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
@@ -60,6 +65,8 @@ class PastTree:
             raise NotFound(f"there was no {store.path.decode(errors='replace')} at that time")
         for name in filter(None, rest.split(b"/")):
             child = self._child(store, node, name) if node.is_directory else None
+            if name in (renamed := self.renamed_from(node.ino)) and (child is None or child.number != renamed[name]):
+                self.notes.append(f"{RENAMED_SINCE}: {name.decode(errors='replace')}")
             if child is None:
                 raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
             node = child
@@ -75,11 +82,17 @@ class PastTree:
         while len(found) < limit:
             standing = dict(self._present.list(ino, after, limit))
             gone = self._reader.database.column(query, store.store_number, folder, after, limit)
-            if not (pages := [page for page in (standing, gone) if page]):
+            links = sorted(name for name in self._names(store).unlinked.get(folder, ()) if name > after)[:limit]
+            if not (pages := [page for page in (standing, gone, links) if page]):
                 break
             after = min(map(max, pages))  # up to here both are complete
             found |= self._as_then(store, folder, standing, min(map(min, pages)), after)
         return sorted(found.items())[:limit]
+
+    def renamed_from(self, ino: int) -> dict[bytes, int]:
+        """The names that a folder had then and that were renamed since, perhaps back again; with inode numbers."""
+        store = _store_of(self._reader, ino)
+        return dict(self._names(store).renamed.get(ino & NUMBER_MASK, {})) if store else {}
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -139,7 +152,32 @@ class PastTree:
                 found[name] = self._removed_node(
                     store, number, self._row_then(store, number, change - 1) or _FOLDER_ROW
                 )
+        names = self._names(store)
+        for name, number in names.unlinked.get(folder, {}).items():
+            if low <= name <= high:
+                found.pop(name, None)
+                if node := self._file_then(store, number, last):
+                    found[name] = node
+        for name, node in found.items():
+            if node.store_id == store.feed_id and (more := names.link_counts[node.number]):
+                found[name] = node._replace(link_count=node.link_count + more)
         return found
+
+    def _file_then(self, store: DataStore, number: int, last: int) -> Node | None:
+        """A file as it was, wherever it is now; None: that content is not kept."""
+        query = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
+        if self._reader.database.has(query, store.store_number, number, last):
+            with suppress(NotFound):  # removed just now
+                return self._present.get(located(store, number))
+        then = self._row_then(store, number, last)
+        return then and self._removed_node(store, number, then)
+
+    def _names(self, store: DataStore) -> PastNames:
+        if store.feed_id not in self._past_names:
+            names = self._past_names[store.feed_id] = PastNames()
+            if not self._is_one_store:  # a restore links further names itself
+                names.read(self._reader, store, self._last_change(store) // CHANGES_PER_SEQ)
+        return self._past_names[store.feed_id]
 
     def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
         """Those of a folder's present nodes that existed then, by name."""
