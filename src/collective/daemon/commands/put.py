@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -512,10 +512,6 @@ class _Put:
         ready = [one for one in ready if one.file.same_file not in self._errors]
         if not ready:
             return
-        if later := set(self._replacing_links(ready)):
-            await self._commit([one for one in ready if one.file.path not in later], is_sent_again=is_sent_again)
-            await self._commit([one for one in ready if one.file.path in later])
-            return
         by_file = [list(names) for _, names in groupby(ready, lambda one: one.file.same_file or one.file.path)]
         try:
             reply = await self.control.call(self._request(ready), control_pb2.CommitReply)
@@ -548,15 +544,6 @@ class _Put:
         self.result.refused_by_members |= reply.refused_by_members
         if self.removal is not None:
             await self._remove_sources(self.removal, ready, reply)
-
-    def _replacing_links(self, ready: list[_UploadedFile]) -> Iterator[bytes]:
-        """The paths of hard links that replace another stored file, and so must wait for their own file's commit: an
-        owner that refuses it would still remove the other."""
-        inodes = {one.file.path: one.put.expected_inode for one in ready}
-        for link in (one.file for one in ready if one.file.same_file in inodes):
-            with suppress(*ABOUT_ONE_FILE):  # its commit reports it
-                if self.side.reader.tree.resolve(link.path, self.owner or None).number != inodes[link.same_file]:
-                    yield link.path
 
     async def _remove_sources(
         self, removal: SourceRemoval, ready: list[_UploadedFile], reply: control_pb2.CommitReply
