@@ -36,7 +36,7 @@ class PastNames:
                 if kind in ("create", "link", "unlink"):
                     one = getattr(operation, kind)
                     self._set(one.parent, one.name, one.inode if kind == "unlink" and change not in lasts else 0)
-                elif kind == "rename":
+                elif kind == "rename" and operation.rename.inode != operation.rename.replaced_inode:
                     one = operation.rename
                     if one.flags & RENAME_EXCHANGE:
                         self._set(one.to_parent, one.to_name, renamed=one.replaced_inode)
