@@ -88,6 +88,17 @@ async def test_get_asks_again_after_a_wait_that_timed_out(service: PathChangeSer
     assert not (await service.catch_up(Mock(), request)).behind
 
 
+async def test_get_does_not_wait_for_a_datastore_that_is_only_hosted(
+    members: World, service: PathChangeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the key its entries are never applied."""
+    store = datastores.create_datastore(members.members["alice"].catalog.writer, b"/hosted", 0, 0, {})
+    members.flow()
+    monkeypatch.setattr(type(service.catalog.reader), "may_follow", lambda *_: True)
+    service.taker.await_head.side_effect = lambda owner, feed_id, seconds: feed_id != store.feed_id
+    assert not (await service.catch_up(Mock(), control_pb2.CatchUpRequest(path=b"/"))).behind
+
+
 async def test_no_command_waits_for_a_dead_owner(service: PathChangeService) -> None:
     service = replace(service, may_answer=lambda owner: False)
     await service.catch_up(Mock(), control_pb2.CatchUpRequest(path=b"/"))

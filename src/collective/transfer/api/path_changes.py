@@ -293,8 +293,8 @@ class PathChangeService:
 
         async def sync(owner: str) -> None:
             if is_synced := await self._sync_feed(owner, members[owner].feed_id, ENTRY_SECONDS):
-                followed = reader.feeds_for(self.own_address.domain, self.catalog.clock.wall())
-                feeds = followed & {one.feed_id for one in stores() if one.owner == owner}
+                owned = (one.feed_id for one in stores() if one.owner == owner)
+                feeds = [one for one in owned if reader.may_read_here(one, self.catalog.clock.wall())]
                 is_synced = all(await run_all(self._sync_feed(owner, one, CATCH_UP_SECONDS) for one in feeds))
             if not is_synced and self.submit.outbox_sender.reachable(owner):
                 reply.behind.append(owner)
