@@ -2081,6 +2081,30 @@ async def test_a_command_waits_while_what_was_saved_before_it_makes_progress(
         await command
 
 
+async def test_only_the_first_command_waits_for_a_hung_upload(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(pipeline, "UPLOAD_SECONDS", 0.0)
+    mount, gate, contents = await home.mount(), asyncio.Event(), list[PlainContent]()
+    flush_paths, upload = mount.writing.write_back.flush_paths, mount.committer.upload
+
+    async def held(content: PlainContent) -> EncryptedContent:
+        contents.append(content)
+        await gate.wait()
+        return await upload(content)
+
+    monkeypatch.setattr(mount.committer, "upload", held)
+    await create(mount, top(mount), b"file", LOG)
+    await until(lambda: contents)
+    request = control_pb2.FlushMountsRequest(paths=[b"/media/file"], awaits_backlog=True)
+    for stall_seconds in (0.0, inf):
+        monkeypatch.setattr(pipeline, "STALL_SECONDS", stall_seconds)
+        with pytest.raises(Unreachable):
+            await asyncio.wait_for(flush_paths(request), 5)
+    await contents[0].read(0, memoryview(bytearray(1)))
+    asyncio.get_running_loop().call_later(0.05, gate.set)
+    await flush_paths(request)
+
+
 async def remove_indexed_piece(mount: Mount) -> Node:
     piece = await create(mount, top(mount), b"piece", LOG)
     await create(mount, top(mount), b"index")

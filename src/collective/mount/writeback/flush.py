@@ -38,6 +38,7 @@ class Flush:
 
     def count_read(self) -> None:
         self.reads += 1
+        self.queue.uploads_hang = False
 
     @property
     def is_awaited(self) -> bool:

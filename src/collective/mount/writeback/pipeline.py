@@ -25,7 +25,7 @@ from collective.catalog import Reader
 from collective.catalog.commit.preconditions import named_places
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, NotFound, Unreachable
+from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
@@ -620,7 +620,8 @@ class WriteBack:
         await queue.finished(tickets, check)
 
     async def _finished_while_progressing(self, queue: StoreQueue, tickets: Sequence[int]) -> None:
-        """Raises: Unreachable when nothing up to these tickets makes progress, or they wait for room."""
+        """Raises: Unreachable when nothing up to these tickets makes progress. While uploads fail or hang it is as
+        quick as `_finished_unless_stalled`."""
         now, upto = asyncio.get_running_loop().time, max(tickets)
         seen, progressed_at = self._contents.progress(queue, upto), now()
 
@@ -628,11 +629,10 @@ class WriteBack:
             nonlocal seen, progressed_at
             if now() >= progressed_at + TICK_SECONDS and (progress := self._contents.progress(queue, upto)) != seen:
                 seen, progressed_at = progress, now()
-            failures = self._contents.waiting.values()
-            is_late = now() >= progressed_at + (UPLOAD_SECONDS if failures else STALL_SECONDS)
-            lacks_room = any(isinstance(error, Full) for error in failures)
-            is_stalled = (is_late or lacks_room) and self._contents.is_stalled(queue, upto, is_late=is_late)
-            if is_stalled or now() >= progressed_at + STALL_SECONDS:
+            is_late, is_over = now() >= progressed_at + UPLOAD_SECONDS, now() >= progressed_at + STALL_SECONDS
+            queue.uploads_hang |= is_over
+            has_trouble = queue.uploads_hang or self._contents.waiting
+            if (has_trouble and self._contents.is_stalled(queue, upto, is_late=is_late)) or is_over:
                 raise Unreachable(self.trouble or "an earlier change waits for its upload")
 
         await queue.finished(tickets, check)

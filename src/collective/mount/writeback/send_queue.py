@@ -125,6 +125,7 @@ class StoreQueue:
 
         # callers that wait
         self._woken = asyncio.Event()
+        self.uploads_hang = False  # a command has waited in vain, and no upload has read anything since
         self._waiters = 0  # in `finished`
         self._throttle_length = BACKLOG_OPERATIONS
 
