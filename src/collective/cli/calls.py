@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from collective.cli.printing import note
 from collective.core.address import member_domain, member_identity, path_and_owner
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import Refused, Unreachable
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, CoordinatorCalls, Reply
 from collective.daemon.home_folder import HomeFolder
@@ -56,10 +56,14 @@ def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Ca
 
 async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
     """Why the mounts have not sent their changes, else "". Prints a note if the answer takes long."""
+    from collective.net.rpc.calls import ConnectionFailed  # loads gRPC
+
     timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
     try:
         return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
     except Unreachable as error:
+        if isinstance(error.__cause__, ConnectionFailed) and not request.awaits_uploads:
+            raise  # a client does not reach its coordinator
         return error.message
     finally:
         timer.cancel()
@@ -76,7 +80,7 @@ def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> co
     async def ask() -> control_pb2.CommitReply:
         async with open_control(home) as control:
             if control.running:
-                with suppress(CollectiveError):  # an older coordinator; the commit reports all else
+                with suppress(Refused):  # an older coordinator
                     await ask_mounts(control, flush)
             return await control.call(request, control_pb2.CommitReply, timeout_seconds)
 

@@ -18,6 +18,7 @@ from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
+from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance, Failures
@@ -278,7 +279,7 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
 
 async def _catch_up(home: HomeFolder, path: bytes, owner: str) -> Sequence[str]:
     """The owners whose changes have not arrived in time. `get` also works without a coordinator, or an older one."""
-    if home.socket.exists():
+    if home.socket.exists() and not is_suspended(home.listening_process()):
         with suppress(CollectiveError):
             async with over_socket(home.socket) as control:
                 if control is not None:

@@ -58,6 +58,8 @@ def _may_have_unsent(home: HomeFolder) -> bool:
 def _noting_unsent(home: HomeFolder) -> Iterator[None]:
     try:
         yield
-    except CollectiveError:  # no coordinator, or an older one
+    except CollectiveError as error:  # no coordinator, or an older one
+        if home.client_name and isinstance(error, Unreachable):  # the next call would take as long to fail
+            raise
         if read_unsent(home.mounts):
             note("this command does not see a mount's unsent changes; `collective pending` lists them")

@@ -257,6 +257,7 @@ class HomeFolder:
         Source: unix(7), SO_PEERCRED: of who called listen(2).
         """
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+            probe.setblocking(False)  # probes fill the backlog of a suspended one
             try:
                 with socket_address(self.socket) as address:
                     probe.connect(address)
