@@ -5,6 +5,8 @@ changes of names are made as compare-and-set ones: what no longer fits is an err
 member's DataStore are queued at once, many on the way together, and the owner's answer is waited for. While the owner
 is away every change is queued, and the reply says that. Planning and queueing is one step per DataStore, so that the
 next plan sees the last one.
+
+Plans and `get` read this home's database, so the service also waits for it to catch up with the owners' feeds.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ BEHIND = "a change at its owner's has not arrived here yet: look again, while th
 
 @dataclass(frozen=True)
 class PathChangeService:
-    """Answers BeginUpload, Commit, and the calls about versions and pending changes."""
+    """Answers BeginUpload, Commit, CatchUp, and the calls about versions and pending changes."""
 
     catalog: Catalog
     submit: CommitService
@@ -239,7 +241,7 @@ class PathChangeService:
         Raises: _NothingDone.
         """
         reply = _reply(request, store)
-        may_be_behind = request.catch_up and not await self._catch_up(store)
+        may_be_behind = request.catch_up and not await self._sync_now(store)
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
@@ -259,56 +261,6 @@ class PathChangeService:
         if is_unsettled or may_be_behind:
             _judge_found(request, plan, reply)
         return reply
-
-    async def _sync_once(self, store: DataStore) -> DataStore:
-        """Wait briefly for another owner's entries, once after each start of either home: the owner never judges what
-        a plan finds done already, or copies from. Returns the DataStore as it is then."""
-        if not store.readable or not self.may_answer(store.owner):
-            return store
-        await self._sync_feed(store.owner, store.feed_id, ENTRY_SECONDS, retries=False)
-        return self.catalog.reader.store(store.feed_id)
-
-    async def _sync_feed(self, owner: str, feed_id: bytes, timeout_seconds: float, *, retries: bool = True) -> bool:
-        """Whether this home has had all of a feed since the last start of either home. It waits for that once; if it
-        `retries`, also after a failure, provided the owner is reachable."""
-        reachable = self.submit.outbox_sender.reachable
-        life, (known_life, is_synced) = reachable(owner), self._synced.get(feed_id, (None, False))
-        if known_life is None or life not in (0, known_life) or (retries and life and not is_synced):
-            is_synced = await self.taker.await_head(owner, feed_id, timeout_seconds)
-            self._synced[feed_id] = reachable(owner), is_synced
-        return is_synced
-
-    async def catch_up(self, caller: Caller, request: control_pb2.CatchUpRequest) -> control_pb2.CatchUpReply:
-        """As `_sync_once`, for a command that reads the database itself. Member feeds come first: they define
-        DataStores and grant rights."""
-        reader, named, reply = self.catalog.reader, self._owner(request.owner), control_pb2.CatchUpReply()
-
-        def stores() -> list[DataStore]:
-            shown = (
-                (one, one.path if named else reader.tree.shown_path(one))
-                for one in reader.datastores()
-                if not one.is_deleted
-            )
-            return [one for one, path in shown if path_covers(path, request.path) or path_covers(request.path, path)]
-
-        async def sync(owner: str) -> None:
-            if is_synced := await self._sync_feed(owner, members[owner].feed_id, ENTRY_SECONDS):
-                owned = (one.feed_id for one in stores() if one.owner == owner)
-                feeds = [one for one in owned if reader.may_read_here(one, self.catalog.clock.wall())]
-                is_synced = all(await run_all(self._sync_feed(owner, one, CATCH_UP_SECONDS) for one in feeds))
-            if not is_synced and self.submit.outbox_sender.reachable(owner):
-                reply.behind.append(owner)
-
-        members = reader.active_members()
-        owners = {named} if named else {one.owner for one in stores()} or set(members)
-        await run_all(map(sync, filter(self.may_answer, owners & members.keys())))
-        return reply
-
-    async def _catch_up(self, store: DataStore) -> bool:
-        """Whether this home shows every change that was committed before the call."""
-        if store.owner == self.own_address.domain:
-            return not self.catalog.writer.is_unverified(store.feed_id)
-        return await self.taker.await_head(store.owner, store.feed_id, CATCH_UP_SECONDS)
 
     async def _ask(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
         """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
@@ -342,6 +294,58 @@ class PathChangeService:
         if failed[0].errno == errno.EDQUOT:
             raise Full(reason)
         raise Refused(reason, "" if failed[0].errno == errno.EPERM else "the owner says who may do what there")
+
+    # ------------------------------------------------------------ catching up
+
+    async def catch_up(self, caller: Caller, request: control_pb2.CatchUpRequest) -> control_pb2.CatchUpReply:
+        """As `_sync_once`, for a command that reads the database itself. Member feeds come first: they define
+        DataStores and grant rights."""
+        reader, named, reply = self.catalog.reader, self._owner(request.owner), control_pb2.CatchUpReply()
+
+        def stores() -> list[DataStore]:
+            shown = (
+                (one, one.path if named else reader.tree.shown_path(one))
+                for one in reader.datastores()
+                if not one.is_deleted
+            )
+            return [one for one, path in shown if path_covers(path, request.path) or path_covers(request.path, path)]
+
+        async def sync(owner: str) -> None:
+            if is_synced := await self._sync_feed(owner, members[owner].feed_id, ENTRY_SECONDS):
+                owned = (one.feed_id for one in stores() if one.owner == owner)
+                feeds = [one for one in owned if reader.may_read_here(one, self.catalog.clock.wall())]
+                is_synced = all(await run_all(self._sync_feed(owner, one, CATCH_UP_SECONDS) for one in feeds))
+            if not is_synced and self.submit.outbox_sender.reachable(owner):
+                reply.behind.append(owner)
+
+        members = reader.active_members()
+        owners = {named} if named else {one.owner for one in stores()} or set(members)
+        await run_all(map(sync, filter(self.may_answer, owners & members.keys())))
+        return reply
+
+    async def _sync_once(self, store: DataStore) -> DataStore:
+        """Wait briefly for another owner's entries, once after each start of either home: the owner never judges what
+        a plan finds done already, or copies from. Returns the DataStore as it is then."""
+        if not store.readable or not self.may_answer(store.owner):
+            return store
+        await self._sync_feed(store.owner, store.feed_id, ENTRY_SECONDS, retries=False)
+        return self.catalog.reader.store(store.feed_id)
+
+    async def _sync_feed(self, owner: str, feed_id: bytes, timeout_seconds: float, *, retries: bool = True) -> bool:
+        """Whether this home has had all of a feed since the last start of either home. It waits for that once; if it
+        `retries`, also after a failure, provided the owner is reachable."""
+        reachable = self.submit.outbox_sender.reachable
+        life, (known_life, is_synced) = reachable(owner), self._synced.get(feed_id, (None, False))
+        if known_life is None or life not in (0, known_life) or (retries and life and not is_synced):
+            is_synced = await self.taker.await_head(owner, feed_id, timeout_seconds)
+            self._synced[feed_id] = reachable(owner), is_synced
+        return is_synced
+
+    async def _sync_now(self, store: DataStore) -> bool:
+        """Ask the owner at every call. Returns whether this home shows all that was committed before."""
+        if store.owner == self.own_address.domain:
+            return not self.catalog.writer.is_unverified(store.feed_id)
+        return await self.taker.await_head(store.owner, store.feed_id, CATCH_UP_SECONDS)
 
     # ------------------------------------------------------------ versions, pending
 
