@@ -32,6 +32,7 @@ def test_a_command_waits_for_the_backlog_of_mounts_first(
     assert not CliRunner().invoke(command, words, catch_exceptions=False).exit_code
     flush, _ = (call.args[0] for call in control.call.await_args_list)
     assert flush.awaits_backlog
+    assert flush.names_only == (command is trash.list_)
     assert b"/a/b" in flush.paths
 
 

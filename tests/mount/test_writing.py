@@ -2105,6 +2105,19 @@ async def test_only_the_first_command_waits_for_a_hung_upload(home: Home, monkey
     await flush_paths(request)
 
 
+async def test_trash_list_waits_for_removals_but_not_for_uploads(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
+    mount = await home.mount()
+    write_back, old = mount.writing.write_back, await create(mount, top(mount), b"old", b"x")
+    await write_back.flush(old.store_id, old.ino)
+    monkeypatch.setattr(mount.committer, "upload", lambda content: asyncio.Event().wait())
+    await create(mount, top(mount), b"large", LOG)
+    await mount.files.unlink(top(mount), b"old")
+    request = control_pb2.FlushMountsRequest(paths=[b"/"], recursive=True, awaits_backlog=True, names_only=True)
+    await asyncio.wait_for(write_back.flush_paths(request), 5)
+    assert stored(home, mount) == {b"large": b""}
+
+
 async def remove_indexed_piece(mount: Mount) -> Node:
     piece = await create(mount, top(mount), b"piece", LOG)
     await create(mount, top(mount), b"index")

@@ -20,12 +20,19 @@ from collective.wire import control_pb2
 UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy from the mount itself"
 
 
-def flush_mounts(home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True) -> str:
+def flush_mounts(
+    home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True, names_only: bool = False
+) -> str:
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
     lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, it gives up
     when they stall."""
     request = control_pb2.FlushMountsRequest(
-        paths=[path], owner=owner, recursive=True, awaits_uploads=awaits_uploads, awaits_backlog=True
+        paths=[path],
+        owner=owner,
+        recursive=True,
+        awaits_uploads=awaits_uploads,
+        awaits_backlog=True,
+        names_only=names_only,
     )
 
     async def ask() -> str:

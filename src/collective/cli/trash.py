@@ -44,7 +44,7 @@ def list_(address: str) -> None:
     """List what was removed at and below ADDRESS (default: everywhere), newest first. A folder counts as one."""
     home = current_folder()
     path, owner = place_of(home, address)
-    if reason := flush_mounts(home, path, owner, awaits_uploads=False):
+    if reason := flush_mounts(home, path, owner, awaits_uploads=False, names_only=True):
         note(f"a mount has not sent its changes of {address}: {reason}")
     items = _removed(home, path, owner)
     if wants_json():

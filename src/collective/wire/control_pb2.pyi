@@ -2698,6 +2698,7 @@ class FlushMountsRequest(_message.Message):
     AWAITS_UPLOADS_FIELD_NUMBER: _builtins.int
     CHANGED_NAMES_FIELD_NUMBER: _builtins.int
     AWAITS_BACKLOG_FIELD_NUMBER: _builtins.int
+    NAMES_ONLY_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     recursive: _builtins.bool
     """also everything below them"""
@@ -2707,6 +2708,8 @@ class FlushMountsRequest(_message.Message):
     """however long they take, unless they fail"""
     awaits_backlog: _builtins.bool
     """for as long as the mount makes progress with earlier changes"""
+    names_only: _builtins.bool
+    """no contents or attributes, unless a change of names depends on them"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -2723,10 +2726,11 @@ class FlushMountsRequest(_message.Message):
         awaits_uploads: _builtins.bool = ...,
         changed_names: _abc.Iterable[_builtins.bytes] | None = ...,
         awaits_backlog: _builtins.bool = ...,
+        names_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_backlog", b"awaits_backlog", "awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_backlog", b"awaits_backlog", "awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "names_only", b"names_only", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

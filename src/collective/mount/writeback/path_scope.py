@@ -22,6 +22,7 @@ class PathScope:
     def __init__(self, library: Reader, request: control_pb2.FlushMountsRequest) -> None:
         self._library = library
         self._tree = library.tree
+        self._names_only = request.names_only
         self._names: dict[tuple[int, bytes], Node | None] = {}
         ends = [node for path in request.paths if (node := self._resolve(path, request.owner))]
         self._known = {node.ino: True for node in ends}
@@ -32,7 +33,7 @@ class PathScope:
 
         def has_key(key: Key) -> bool:
             if isinstance(key, int):
-                return key > 0 and key not in queue.creates and self.has_inode(located(store, key))
+                return key > 0 and key not in queue.creates and self.has_content(located(store, key))
             parent_ino, name = located(store, key[0]), key[1]
             return (parent_ino, name) in self._names or (self._is_recursive and self.has_inode(parent_ino))
 
@@ -41,6 +42,9 @@ class PathScope:
         except NotFound:
             return []
         return [ticket for ticket, keys in queue.schedule.items() if ticket <= upto and any(map(has_key, keys.alone))]
+
+    def has_content(self, ino: int) -> bool:
+        return not self._names_only and self.has_inode(ino)
 
     def has_inode(self, ino: int) -> bool:
         if not self._is_recursive:

@@ -566,7 +566,7 @@ class WriteBack:
         last_tickets = {store_id: queue.schedule.last for store_id, queue in self._queues.items()}
         while len(self.dirty) or any(map(len, self._queues.values())):
             scope = PathScope(self._library, request)
-            files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_inode(file.ino)]
+            files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_content(file.ino)]
             if not request.awaits_uploads:
                 files = [file for file in files if not file.for_recovery]
             elif any(file.for_recovery and not self._timing.is_over(file, self._clock.monotonic()) for file in files):
