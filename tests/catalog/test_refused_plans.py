@@ -198,3 +198,17 @@ def test_a_file_that_may_be_moved_but_not_replaced_gets_no_conflict_copy(federat
     story.restrict("append-only")
     put(story.alice, FREE)
     assert not story.check(*story.putting(symlink(FREE, b"elsewhere")), "append-only", 1)
+
+
+@pytest.mark.parametrize("committed", [0, 1])
+@pytest.mark.parametrize("path", [PLAIN, SYMLINK], ids=["overwritten", "replaced"])
+def test_a_put_that_loses_a_race_leaves_no_temporary_name(
+    federation: TestFederation, path: bytes, committed: int
+) -> None:
+    story = Story(federation, "alice")
+    changes = list(plan_path(story.alice.writer, operation_id(), symlink(path, b"slower"), "").changes)
+    story.commit(changes[:committed])
+    put(story.alice, path, b"faster")
+    before = state(story.alice)
+    assert story.commit(changes[committed:])[-1].outcome == submit_pb2.MISSED
+    assert state(story.alice) == before

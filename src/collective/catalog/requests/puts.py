@@ -100,6 +100,11 @@ def _create(
     number = plan.create(parent, first_name, kind | stat.S_IMODE(request.mode or NEW_FILE_MODE), **more)
     _add_layout(plan, request)
     if replaced:
+        if not _may_be_stale(plan):  # compare-and-set: the create must miss whenever the rename would
+            expectations = plan.changes[-1].operation.expectations
+            expectations.add(link=feed_pb2.ExpectedLink(parent=parent, name=name, inode=replaced.number))
+            if stat.S_ISREG(replaced.mode):
+                expectations.append(plan.expected_content(replaced))
         plan.rename(number, (parent, first_name), (parent, name), replaced)
     for xattr in request.xattrs:
         plan.add(set_xattr=feed_pb2.SetXattr(inode=number, name=xattr.name, value=xattr.value))
