@@ -14,6 +14,7 @@ from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.requests.planners import PathChange
+from collective.core.errors import Refused
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 BOB = "bob@media.collective"
@@ -212,3 +213,12 @@ def test_a_put_that_loses_a_race_leaves_no_temporary_name(
     before = state(story.alice)
     assert story.commit(changes[committed:])[-1].outcome == submit_pb2.MISSED
     assert state(story.alice) == before
+
+
+def test_a_replacement_over_the_quota_is_refused_when_planned(federation: TestFederation) -> None:
+    """`put` then goes on with the other files."""
+    story = Story(federation, "alice")
+    story.restrict("quota", 400)
+    request, _ = story.putting(story.file(FREE), story.file(FIRST))
+    with pytest.raises(Refused, match="no room for /media/in/1"):
+        plan_path(story.alice.writer, operation_id(), request, "")

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from blake3 import blake3
 
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
-from collective.catalog.commit.preconditions import expectation_of
+from collective.catalog.commit.preconditions import content_of, expectation_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
@@ -90,6 +90,7 @@ class Planner:
         self._numbers = range(0)  # taken and not used yet
         self._take_count = 1  # next time
         self._copied_xattrs = 0
+        self.content_bytes = 0  # of all operations so far
 
     def plan(self) -> Plan:
         """The collected operations. The last one, which was asked for, carries the request's id."""
@@ -106,6 +107,7 @@ class Planner:
         operation.id.random = blake3(self._random + place + operation.SerializeToString()).digest(16)
         operation.id.writer, operation.time_nanoseconds = self.writer.own_domain, self._time_ns
         self.changes.append(submitted := submit_pb2.StagedOperation(operation=operation))
+        self.content_bytes += content_of(operation).size_bytes
         return submitted
 
     def number(self) -> int:

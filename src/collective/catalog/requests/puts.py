@@ -81,6 +81,17 @@ def plan_put(
             _add_layout(plan, request)
 
 
+def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
+    """A file that replaces a name needs room in full, while `put` has checked its growth alone. Raises: Refused, upon
+    which `put` sends each file by itself; the owner's refusal would end the run."""
+    writer, store = plan.writer, plan.store
+    if request.content.size_bytes and (store.limits.quota_bytes or store.limits.member_quotas):
+        used = writer.files_by_member.of(writer.reader, store)
+        left = writer.earlier_by_member.quota_left(writer.reader, store, used, writer.own_domain, plan.content_bytes)
+        if left is not None and left.refuses(plan.content_bytes):
+            raise Refused(f"no room for {shown_path(request.path)}: {left.message}")
+
+
 def _may_be_stale(plan: Planner) -> bool:
     """Whether a file may be replaced or removed already, unknown to this home. Only a change of content is then kept as
     a conflict copy."""
@@ -100,6 +111,7 @@ def _create(
     number = plan.create(parent, first_name, kind | stat.S_IMODE(request.mode or NEW_FILE_MODE), **more)
     _add_layout(plan, request)
     if replaced:
+        _check_quota(plan, request)
         if not _may_be_stale(plan):  # compare-and-set: the create must miss whenever the rename would
             expectations = plan.changes[-1].operation.expectations
             expectations.add(link=feed_pb2.ExpectedLink(parent=parent, name=name, inode=replaced.number))
