@@ -222,3 +222,12 @@ def test_a_replacement_over_the_quota_is_refused_when_planned(federation: TestFe
     request, _ = story.putting(story.file(FREE), story.file(FIRST))
     with pytest.raises(Refused, match="no room for /media/in/1"):
         plan_path(story.alice.writer, operation_id(), request, "")
+
+
+def test_a_hard_linked_housekeeping_file_is_replaced_in_an_append_only_datastore(federation: TestFederation) -> None:
+    """A borg repository beside its copy by `cp -al`."""
+    story, nonce = Story(federation, "alice"), FOLDER + b"/nonce"
+    for name in (b"/config", b"/data/0"):
+        put(story.alice, FOLDER + name)
+    commit_path(story.alice, operation_id(), link(nonce, FIRST), "")
+    assert story.check(*story.putting(story.file(nonce)), "append-only", 1)

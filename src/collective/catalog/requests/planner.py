@@ -20,6 +20,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
+from collective.catalog.state.kept_files import has_housekeeping_name
 from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
@@ -195,6 +196,9 @@ class Planner:
         self.rename(replaced.number, (parent, name), (parent, name), replaced)
         probe = self.changes[-1].operation
         temporary = conflict_name(name, self.writer.own_domain, self._time_ns, probe.id.random, digits=8)
+        borg_style = b"%s-%s.tmp" % (name, probe.id.random[:4].hex().encode())
+        if has_housekeeping_name((parent, borg_style), lambda _: None):  # append-only allows no other to become `name`
+            temporary = borg_style
         probe.ClearField("expectations")  # a changed content would move it to a conflict name
         probe.expectations.add(link=feed_pb2.ExpectedLink(parent=parent, name=temporary))
         return temporary
