@@ -578,16 +578,19 @@ def test_a_hard_link_comes_back_after_its_last_name_went_too(
     assert original not in after
 
 
-def test_a_repeated_restore_brings_no_temporary_name(federation: TestFederation, alice: Catalog) -> None:
+@pytest.mark.parametrize("removed", [b"/photos/mail/new/letter", b"/photos/mail/new"], ids=bytes.decode)
+def test_a_repeated_restore_brings_no_temporary_name(
+    federation: TestFederation, alice: Catalog, removed: bytes
+) -> None:
     """git and mail programs rename by a link and an unlink."""
     put(alice, b"/photos/mail/temporary", b"letter")
-    link = control_pb2.PutFile(path=b"/photos/mail/letter", same_file=b"/photos/mail/temporary")
+    link = control_pb2.PutFile(path=b"/photos/mail/new/letter", same_file=b"/photos/mail/temporary", make_parents=True)
     commit_path(alice, operation_id(), link, "")
     remove(alice, link.same_file)
     for number in range(ENTRIES_BEFORE):
         put(alice, b"/photos/%d" % number, b"other")
     federation.clock.advance(HOUR)
-    remove(alice, link.path)
+    remove(alice, removed)
     bring_back(alice, b"/photos/mail")
     with pytest.raises(Conflict, match="stands there again"):
         bring_back(alice, b"/photos/mail")

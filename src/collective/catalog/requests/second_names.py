@@ -178,7 +178,13 @@ def _kept_another_name(plan: Planner, removal: feed_pb2.Unlink, *, outside: Cont
         return not stat.S_ISDIR(mode)
     query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
     last = plan.writer.database.row(query, plan.store.store_number, bounded(removal.inode))
-    if last is None or last == (removal.parent, removal.name) or last[0] in outside:
+    if last is None or last == (removal.parent, removal.name):
+        return False
+    above = (
+        "WITH RECURSIVE above(n) AS (VALUES(?2) UNION SELECT g.parent FROM above CROSS JOIN gone g"
+        " ON g.store = ?1 AND g.inode = n) SELECT n FROM above"
+    )
+    if any(folder in outside for folder in plan.writer.database.column(above, plan.store.store_number, last[0])):
         return False
     kept = in_trash(plan, removal.inode)
     return kept is not None and not kept[0].is_directory
