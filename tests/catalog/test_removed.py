@@ -15,7 +15,8 @@ from collective.catalog.commit.inode_numbers import add_numbers
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import packed_map, versions
+from collective.catalog.requests import packed_map, second_names, versions
+from collective.catalog.requests.planner import PAGE_NAMES, Planner
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.second_names import ENTRIES_BEFORE
 from collective.catalog.retention import release
@@ -595,3 +596,16 @@ def test_a_repeated_restore_brings_no_temporary_name(
     with pytest.raises(Conflict, match="stands there again"):
         bring_back(alice, b"/photos/mail")
     assert link.same_file not in names_and_sizes(alice)
+
+
+def test_many_hard_links_are_restored_in_steps(alice: Catalog) -> None:
+    """No other request changes the catalogue during a step."""
+    paths = [b"/photos/%d" % number for number in range(PAGE_NAMES + 1)]
+    links = [control_pb2.PutFile(path=path, same_file=b"/photos/2026/empty") for path in paths]
+    commit_path(alice, operation_id(), control_pb2.PutMany(path=b"/photos", files=links), "")
+    with alice.database.change():
+        for path in paths:
+            remove(alice, path)
+    plan = Planner(alice.writer, alice.reader.datastores()[0], operation_id(), "", 0)
+    assert {len(plan.changes) for _ in second_names.bring_names_alone(plan, [], [], b"")} == {0, PAGE_NAMES}
+    assert len(plan.changes) == len(paths)

@@ -13,7 +13,7 @@ from collective.catalog.models import Node
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
-from collective.catalog.requests.planner import Planner, committed_mode
+from collective.catalog.requests.planner import PAGE_NAMES, Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
@@ -79,7 +79,7 @@ def bring_names_alone(
 ) -> Iterator[None]:
     """Restore files that kept other names: under the name at a path, restored to `destination` (its names are
     `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
-    at each step."""
+    or a page of names at each step."""
     try:
         parent = plan.directory(names[:-1], make=False)
         standing = plan.number_at(names) if names else ROOT_NUMBER
@@ -92,12 +92,14 @@ def bring_names_alone(
     elif standing is not None and names == to_names:
         found = yield from _removed_names(plan, _folders_in(plan, standing), since_ns=since_ns)
     brought: PackedMap[int] = PackedMap()
-    with plan.writer.database.change():
-        for name in found:
-            parent, free = name.parent, name.name
-            if names != to_names:
-                parent, free = plan.directory(to_names[:-1], make=True), to_names[-1]
-            _bring_name(plan, name.inode, parent, free, brought)
+    for start in range(0, len(found), PAGE_NAMES):
+        yield
+        with plan.writer.database.change():
+            for name in found[start : start + PAGE_NAMES]:
+                parent, free = name.parent, name.name
+                if names != to_names:
+                    parent, free = plan.directory(to_names[:-1], make=True), to_names[-1]
+                _bring_name(plan, name.inode, parent, free, brought)
 
 
 def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: PackedMap[int]) -> None:
