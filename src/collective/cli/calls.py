@@ -56,14 +56,12 @@ def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Ca
 
 async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
     """Why the mounts have not sent their changes, else "". Prints a note if the answer takes long."""
-    from collective.net.rpc.calls import ConnectionFailed  # loads gRPC
-
     timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
     try:
         return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason
     except Unreachable as error:
-        if isinstance(error.__cause__, ConnectionFailed) and not request.awaits_uploads:
-            raise  # a client does not reach its coordinator
+        if isinstance(error.__cause__, Unreachable) and not request.awaits_uploads:
+            raise  # a client's channel failed: this is not the coordinator's answer
         return error.message
     finally:
         timer.cancel()
