@@ -555,9 +555,8 @@ def test_a_file_that_a_link_replaced_keeps_its_newest_versions(alice: Catalog) -
     assert len(versions.list_versions(alice.writer, path)) == 1
 
 
-@pytest.mark.parametrize(
-    ("removed", "asked"), [(b"album/a", b"album/a"), (b"album/a", b"album"), (b"album", b"album")], ids=bytes.decode
-)
+@pytest.mark.parametrize("removed", [b"album/a", b"album"])
+@pytest.mark.parametrize("asked", [b"album/a", b"album"])
 def test_a_hard_link_comes_back_after_its_last_name_went_too(
     federation: TestFederation, alice: Catalog, removed: bytes, asked: bytes
 ) -> None:

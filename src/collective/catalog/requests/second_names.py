@@ -10,7 +10,7 @@ from collections.abc import Container, Generator, Iterator, Set
 
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.models import Node
-from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.queries.past_tree import PastTree, inodes_at
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, committed_mode
@@ -81,13 +81,13 @@ def bring_names_alone(
     `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
     or a page of names at each step."""
     try:
-        parent = plan.directory(names[:-1], make=False)
         standing = plan.number_at(names) if names else ROOT_NUMBER
     except (Conflict, NotFound):  # its folder is gone
-        return
+        standing = None
     found: list[feed_pb2.Unlink] = []
     if standing is None and (to_names or destination.endswith(b"/")):
-        if found := (yield from _removed_names(plan, {parent}, names[-1])):
+        parents = inodes_at(plan.writer.reader, plan.store, names[:-1])
+        if parents and (found := (yield from _removed_names(plan, parents, names[-1]))):
             to_names = plan.file_place(destination, to_names, names[-1])
     elif standing is not None and names == to_names:
         found = yield from _removed_names(plan, _folders_in(plan, standing), since_ns=since_ns)
@@ -97,8 +97,8 @@ def bring_names_alone(
         with plan.writer.database.change():
             for name in found[start : start + PAGE_NAMES]:
                 parent, free = name.parent, name.name
-                if names != to_names:
-                    parent, free = plan.directory(to_names[:-1], make=True), to_names[-1]
+                if standing is None:
+                    parent, free = plan.restored_directory(to_names[:-1]), to_names[-1]
                 _bring_name(plan, name.inode, parent, free, brought)
 
 
