@@ -45,14 +45,12 @@ class Inode:
     names: dict[str, Inode] = field(default_factory=dict)
     gone: list[tuple[str, Inode]] = field(default_factory=list)  # lost their last name here, the oldest first
     earlier: list[tuple[int, int]] = field(default_factory=list)  # (when it ended, size) of each kept content
+    overwritten_ns: float = 0
 
     def below(self, path: str = "", *, gone: bool = False) -> Iterator[tuple[str, Inode]]:
         yield path, self
         for name, child in [*sorted(self.names.items()), *(self.gone if gone else ())]:
             yield from child.below(path + name, gone=gone)
-
-
-Names = set[tuple[Inode, str, Inode]]  # (folder, name, what has it)
 
 
 class Model:
@@ -61,9 +59,9 @@ class Model:
         self.store = datastores.create_datastore(self.catalog.writer, b"/m", 0, 0, {})
         self.root, self.ticks = Inode(FOLDER), count(1)
         self.letters, self.depth = self.random.choice([("ab", 1), ("ab", 2), ("ab", 3), ("abc", 2)])
-        self.pasts: list[tuple[int, dict[Inode, int], Names]] = []  # time, and the sizes and names of files then
+        self.pasts: list[tuple[int, Shape, dict[str, Inode]]] = []  # by time
         self.has_links = False
-        self.unlinked: Names = set()  # while the file had another name
+        self.released_ns = 0.0
 
     @property
     def tree(self) -> dict[str, Inode]:
@@ -115,13 +113,11 @@ class Model:
         if (inode := folder.names.pop(path[-1])) not in self.tree.values():
             folder.gone.append((path[-1], inode))
             inode.earlier.append((next(self.ticks), inode.size))
-        else:
-            self.unlinked.add((folder, path[-1], inode))
 
     def write(self, path: str, size: int) -> None:
         if file := self.tree.get(path):
             file.earlier.append((next(self.ticks), file.size))
-            file.size = size
+            file.size, file.overwritten_ns = size, self.federation.clock.wall() * 1e9
         else:
             self.give_name(path, Inode(FILE, size))
 
@@ -271,7 +267,7 @@ class Model:
     def give_up(self, rule: release.Rule, kept: set[tuple[int, int]]) -> None:
         print(rule)
         release.release_ended(self.catalog.writer, self.store.feed_id, rule, 0)
-        self.pasts.clear()
+        self.released_ns = self.federation.clock.wall() * 1e9
         for _, one in self.root.below(gone=True):
             one.earlier = [each for each in one.earlier if each in kept]
 
@@ -322,20 +318,16 @@ class Model:
                 assert path.startswith(listed), (top, path)
 
     def check_past(self) -> None:
-        """Each file shows with its content of that time, at the place that it had last, and under its hard links of
-        that time."""
-        now_ns = int((self.federation.clock.wall() + 0.5) * 1e9)
-        names = {(folder, *named) for folder in self.tree.values() for named in folder.names.items()}
-        self.pasts.append((now_ns, {one: one.size for one in self.tree.values()}, names))
-        at_ns, sizes, names = self.random.choice(self.pasts)
-        shown, places = self.shown(PastTree(self.catalog.reader, at_ns)), [*self.root.below(gone=True)]
-        links = names & self.unlinked
-        places += [(at + name, file) for at, one in places for folder, name, file in links if folder is one]
-        needed = [(at, one) for at, one in places if any(each in sizes for _, each in one.below(gone=True))]
-        assert shown.items() <= {(at, (one.kind, sizes.get(one, 0))) for at, one in needed}
-        paths = [at for at, _ in set(needed)]
-        shared = tuple(at for at in paths if paths.count(at) > 1)
-        assert {at for at in paths if at and not at.startswith(shared)} <= shown.keys()
+        """It is the tree of that time, but for what was given up since."""
+        self.pasts.append((int((self.federation.clock.wall() + 0.5) * 1e9), self.expected(), self.tree))
+        at_ns, shape, inodes = self.random.choice(self.pasts)
+        shown, standing = self.shown(past := PastTree(self.catalog.reader, at_ns)), {*self.tree.values()}
+        assert shown == shape if at_ns > self.released_ns else shown.items() <= shape.items()
+        for path, one in inodes.items():
+            if one.kind == FILE and (at_ns > self.released_ns or (one in standing and one.overwritten_ns < at_ns)):
+                assert path in shown
+                assert past.resolve(address(path)).link_count == [*inodes.values()].count(one)
+        assert not past.notes
 
 
 COMMANDS = (

@@ -6,7 +6,7 @@ import pytest
 from support.catalogs import TestFederation, a_layout, commit_path, operation_id, put
 
 from collective.catalog import Catalog, datastores, maintenance
-from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.queries.past_tree import UNKNOWN_NAMES, PastTree
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.snapshots.truncate import drop_entries
 from collective.transfer.api.listing import list_tree
@@ -55,7 +55,7 @@ def remove_with_time(alice: Catalog, name: bytes, time_ns: int) -> None:
 def test_what_was_overwritten_or_removed_since_shows(
     federation: TestFederation, alice: Catalog, is_dated: bool
 ) -> None:
-    """A later file that is unchanged proves that they existed; without one there is a note."""
+    """A later file that is unchanged proves that they existed; without one a note doubts it."""
     if is_dated:
         put(alice, b"/m/c", b"old")
     at_ns = pause(federation)
@@ -64,7 +64,7 @@ def test_what_was_overwritten_or_removed_since_shows(
     commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/m/b"), "")
     sizes, note = listed_from_snapshot(alice, at_ns)
     assert sizes == BEFORE | ({b"/m/c": 3} if is_dated else {})
-    assert not note if is_dated else "added later" in note
+    assert note == f"/m {UNKNOWN_NAMES}" if is_dated else "added later" in note
 
 
 def test_a_change_that_was_queued_for_long_does_not_bring_later_contents(
@@ -84,3 +84,12 @@ def test_a_clock_that_is_years_ahead_hides_nothing(federation: TestFederation, a
     at_ns = pause(federation)
     remove_with_time(alice, b"a", 2 * at_ns)
     assert listed_from_snapshot(alice, at_ns)[0] == BEFORE
+
+
+def test_a_renamed_file_shows_under_its_latest_name_with_a_note(federation: TestFederation, alice: Catalog) -> None:
+    at_ns = pause(federation)
+    commit_path(alice, operation_id(), control_pb2.MakeDirectory(path=b"/m/later"), "")
+    commit_path(alice, operation_id(), control_pb2.MovePath(source=b"/m/a", destination=b"/m/later"), "")
+    sizes, note = listed_from_snapshot(alice, at_ns)
+    assert sizes.keys() == {b"/m/b", b"/m/later", b"/m/later/a"}
+    assert UNKNOWN_NAMES in note

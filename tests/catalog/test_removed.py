@@ -432,7 +432,7 @@ def test_the_past_never_has_a_later_content(federation: TestFederation, alice: C
         past.content(listed)
 
 
-def test_exchanged_names_both_count_as_renamed(federation: TestFederation, alice: Catalog) -> None:
+def test_exchanged_names_show_as_they_were(federation: TestFederation, alice: Catalog) -> None:
     past = PastTree(alice.reader, int(federation.clock.wall() * 1e9))
     federation.clock.advance(HOUR)
     folder = b"/photos/2026/summer"
@@ -443,8 +443,8 @@ def test_exchanged_names_both_count_as_renamed(federation: TestFederation, alice
     commit_operations(
         alice.writer, plan.store.feed_id, plan.changes, actor_domain=alice.own_domain, now=now, compare_and_set=True
     )
-    assert past.content(past.resolve(folder + b"/two.jpg")) == Inline(b"one")
-    assert past.renamed_from(past.resolve(folder).ino).keys() == {b"one.jpg", b"two.jpg"}
+    for name in (b"one", b"two"):
+        assert past.content(past.resolve(b"%s/%s.jpg" % (folder, name))) == Inline(name)
 
 
 def test_queued_changes_do_not_alter_the_past(federation: TestFederation, alice: Catalog) -> None:
@@ -608,3 +608,15 @@ def test_many_hard_links_are_restored_in_steps(alice: Catalog) -> None:
     plan = Planner(alice.writer, alice.reader.datastores()[0], operation_id(), "", 0)
     assert {len(plan.changes) for _ in second_names.bring_names_alone(plan, [], [], b"")} == {0, PAGE_NAMES}
     assert len(plan.changes) == len(paths)
+
+
+def test_beyond_the_limit_of_renames_the_past_has_the_latest_names(
+    federation: TestFederation, alice: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.catalog.queries.past_names.MOST_INODES", 0)
+    past = PastTree(alice.reader, int(federation.clock.wall() * 1e9))
+    federation.clock.advance(HOUR)
+    commit_path(alice, operation_id(), control_pb2.MovePath(source=b"/photos/2026", destination=b"/photos/old"), "")
+    assert [name for name, _ in past.list(past.resolve(b"/photos").ino)] == [b"old"]
+    (note,) = past.notes
+    assert "latest names" in note

@@ -1185,17 +1185,18 @@ def test_hard_links_come_back_as_they_were(library: Library, source: Path, tmp_p
     assert shape(tmp_path / "back") | {b".": before[b"."]} == before
 
 
-def test_get_at_names_what_was_renamed_since(library: Library, source: Path, tmp_path: Path) -> None:
-    """Not what has its name again, nor what came later."""
-    for name in "ab":
-        library.run("mkdir", f"/media/{name}")
-    then = passed_moment()
-    (source / "a").touch()
-    library.run("put", "--exact", source, "/media")
-    library.run("mkdir", "/media/later")
-    for old, new in (("b", "c"), ("c", "b"), ("later", "d")):
-        library.run("mv", f"/media/{old}", f"/media/{new}")
-    (note,) = library.told("get", "--at", then, "/media", back := tmp_path / "back")["notes"]
-    assert note.startswith("renamed since")
-    assert note.endswith(str(back / "a"))
-    assert "renamed since" in str(library.run("get", "--at", then, "/media/a", back, fails=True).exception)
+def test_get_at_undoes_renames(library: Library, source: Path, tmp_path: Path) -> None:
+    """Ransomware overwrites each file and renames it. A later path still leads to the content of that time."""
+    subprocess.run("mkdir folder; echo 1 >folder/a; echo 2 >b", shell=True, cwd=source, check=True)
+    library.run("put", source, "/media/in")
+    before, then = shape(source), passed_moment()
+    (source / "b").write_text("encrypted")
+    library.run("put", source, "/media/in")
+    library.run("mkdir", "/media/in/later")
+    for old, new in (("b", "later/b.locked"), ("folder", "b")):
+        library.run("mv", f"/media/in/{old}", f"/media/in/{new}")
+    assert not library.told("get", "--at", then, "/media/in", tmp_path / "back")["notes"]
+    assert shape(tmp_path / "back") | {b".": before[b"."]} == before
+    (note,) = library.told("get", "--at", then, "/media/in/later", tmp_path / "later")["notes"]
+    assert "latest names" in note
+    assert (tmp_path / "later/b.locked").read_text() == "2\n"

@@ -303,7 +303,7 @@ def _gap(result: GetResult, unsent_reason: str) -> Unreachable | None:
 def _print_get(result: GetResult, destination: Path, gap: Unreachable | None) -> None:
     if wants_json():
         counts = fields_of(result, "files", "bytes", "resumed_bytes", "served_by", "links")
-        omissions = _omissions(result)
+        omissions = _omissions(result, *result.notes)
         if gap:
             omissions["failed"].append(str(destination))
             omissions["notes"].append(gap.message)

@@ -1,53 +1,93 @@
-"""Earlier names that only the entries record: removed hard links, and the old names of what was renamed."""
+"""How a DataStore's names have changed since an entry: the renames and hard links, which only the entries record."""
 
 from __future__ import annotations
 
+import stat
+from bisect import bisect_right
 from collections import Counter
 
 from collective.catalog.entries.entry import parse_entry
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import RENAME_EXCHANGE, bounded
+from collective.wire import feed_pb2
+
+MOST_INODES = 400_000  # whose names have changed: 240 MB
+_IN_TRASH = (
+    "SELECT g.change FROM gone g CROSS JOIN history h ON h.store = g.store AND h.inode = g.inode AND h.removed"
+    " WHERE g.store = ? AND g.inode IN ({})"
+)
 
 
 class PastNames:
-    """`unlinked` and `renamed` have inode numbers, by folder and name. A file's last name is in the table `gone`."""
+    """It takes no memory for what the tables show: new files, and the last names of files in the trash."""
 
     def __init__(self) -> None:
-        self.unlinked: dict[int, dict[bytes, int]] = {}
-        self.renamed: dict[int, dict[bytes, int]] = {}
-        self.link_counts: Counter[int] = Counter()  # of `unlinked`, by inode
+        self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
+        self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
+        self._gained: dict[int, set[tuple[int, bytes]]] = {}  # by inode
+        self._sorted: dict[int, list[bytes]] = {}  # the keys of `lost`, by folder
 
-    def read(self, reader: Reader, store: DataStore, last_seq: int) -> None:
-        """Undo the entries after `last_seq`, the newest first; none if a snapshot has replaced some of them."""
+    def lost_after(self, folder: int, after: bytes, limit: int) -> list[bytes]:
+        """A page of a folder's names in `lost`."""
+        names = self._sorted.get(folder, [])
+        start = bisect_right(names, after)
+        return names[start : start + limit]
+
+    def relinked(self, node: Node) -> Node:
+        """With its link count of that time."""
+        more = self._lost_links[node.number]
+        return node._replace(link_count=max(1, node.link_count + more)) if more and not node.is_directory else node
+
+    def is_later(self, folder: int, name: bytes, number: int) -> bool:
+        """Whether an inode got this name since. If it also had it then, it is in `lost`."""
+        return (folder, name) in self._gained.get(number, ())
+
+    def read(self, reader: Reader, store: DataStore, last_seq: int) -> bool:
+        """Undo the entries after `last_seq`, the newest first. False if a snapshot has replaced some, or they change
+        too many names: this object is then unusable."""
         feed, database = reader.feed(store.feed_id), reader.database
-        if feed is None or last_seq < feed.dropped_seq:
-            return
+        if feed is None or (feed.dropped_seq and last_seq <= feed.dropped_seq):
+            return False
         for seq in range(feed.head.seq, last_seq, -1):
             raw = database.value("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed.id, seq)
             if raw is None or (entry := reader.decrypted(parse_entry(raw))) is None:
                 continue
             removed = [bounded(n) for one in entry.operations if (n := one.unlink.inode or one.rename.replaced_inode)]
-            query = "SELECT change FROM gone WHERE store = ? AND inode IN ({})"
-            lasts = {change for (change,) in database.rows_in(query, store.store_number, ids=removed)}
+            to_trash = {change for (change,) in database.rows_in(_IN_TRASH, store.store_number, ids=removed)}
             for change, operation in reversed(list(enumerate(entry.operations, seq * CHANGES_PER_SEQ))):
-                kind = operation.WhichOneof("change")
-                if kind in ("create", "link", "unlink"):
-                    one = getattr(operation, kind)
-                    self._set(one.parent, one.name, one.inode if kind == "unlink" and change not in lasts else 0)
-                elif kind == "rename" and operation.rename.inode != operation.rename.replaced_inode:
-                    one = operation.rename
-                    if one.flags & RENAME_EXCHANGE:
-                        self._set(one.to_parent, one.to_name, renamed=one.replaced_inode)
-                    else:
-                        self._set(one.to_parent, one.to_name, 0 if change in lasts else one.replaced_inode)
-                    self._set(one.from_parent, one.from_name, renamed=one.inode)
-        self.link_counts.update(number for names in self.unlinked.values() for number in names.values())
+                self._undo(operation, is_in_trash=change in to_trash)
+            if len(self._lost_links) > MOST_INODES:
+                return False
+        self._sorted = {folder: sorted(names) for folder, names in self.lost.items()}
+        return True
 
-    def _set(self, folder: int, name: bytes, unlinked: int = 0, renamed: int = 0) -> None:
-        for names, number in ((self.unlinked, unlinked), (self.renamed, renamed)):
-            if number:
-                names.setdefault(folder, {})[name] = bounded(number)
-            elif folder in names:
-                names[folder].pop(name, None)
+    def _undo(self, operation: feed_pb2.TreeOperation, *, is_in_trash: bool) -> None:
+        match operation.WhichOneof("change"):
+            case "create":
+                new = operation.create
+                self._gain(new.parent, new.name, new.inode)
+                del self._lost_links[new.inode]
+                if not stat.S_ISDIR(new.mode):
+                    del self._gained[new.inode]
+            case "link":
+                self._gain(operation.link.parent, operation.link.name, operation.link.inode)
+            case "unlink" if not is_in_trash:
+                self._lose(operation.unlink.parent, operation.unlink.name, operation.unlink.inode)
+            case "rename" if (move := operation.rename).inode != move.replaced_inode:
+                self._gain(move.to_parent, move.to_name, move.inode)
+                if move.flags & RENAME_EXCHANGE:
+                    self._gain(move.from_parent, move.from_name, move.replaced_inode)
+                if move.replaced_inode and not is_in_trash:
+                    self._lose(move.to_parent, move.to_name, move.replaced_inode)
+                self._lose(move.from_parent, move.from_name, move.inode)
+
+    def _gain(self, folder: int, name: bytes, number: int) -> None:
+        self.lost.get(folder, {}).pop(name, None)
+        self._gained.setdefault(number, set()).add((folder, name))
+        self._lost_links[number] -= 1
+
+    def _lose(self, folder: int, name: bytes, number: int) -> None:
+        self.lost.setdefault(folder, {})[name] = bounded(number)
+        self._lost_links[number] += 1

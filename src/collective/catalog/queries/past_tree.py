@@ -1,9 +1,8 @@
 """The tree of DataStores as it was at an earlier time, as far as contents are kept.
 
 What is there now, without what came later; with what was removed since, and each file with the content that it had.
-Files and folders that were renamed since stand under their present names: names are not kept, contents are. So a
-folder that was made later shows if something of that time was moved into it. Hard links that were removed since are
-read from the entries.
+The entries since then give the names of that time (`past_names`). Without them, what was renamed stands under its
+last name, and a folder that was made later shows if something of that time was moved into it.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import builtins
 import json
 import stat
 from collections.abc import Iterable
-from contextlib import suppress
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
 from collective.catalog.queries.committed_tree import CommittedTree
@@ -28,7 +26,8 @@ from collective.wire import feed_pb2
 
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
 FILE_MODE = stat.S_IFREG | 0o644
-RENAMED_SINCE = "renamed since, so look for it under its later name"
+LATER_NAMES = "that path is newer: files have their contents of that time, under their latest names"
+UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
 AND_BELOW = (
@@ -55,44 +54,42 @@ class PastTree:
         self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
-        """Raises: NotFound, Refused (not readable here)."""
+        """A path that only later renames have made turns the whole tree to the latest names, with a note.
+
+        Raises: NotFound, Refused (not readable here).
+        """
         try:
             store, rest = self._reader.tree.datastore_at(path, owner)
         except NotFound:
             return self._reader.tree.resolve(path, owner)  # a folder that leads to DataStores
-        node = self._reader.tree.resolve(store.path, store.owner)
+        top = self._reader.tree.resolve(store.path, store.owner)
         if self._last_change(store) < CHANGES_PER_SEQ:  # before its first entry
             raise NotFound(f"there was no {store.path.decode(errors='replace')} at that time")
-        for name in filter(None, rest.split(b"/")):
-            child = self._child(store, node, name) if node.is_directory else None
-            if name in (renamed := self.renamed_from(node.ino)) and (child is None or child.number != renamed[name]):
-                self.notes.append(f"{RENAMED_SINCE}: {name.decode(errors='replace')}")
-            if child is None:
-                raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
-            node = child
-        return node
+        if node := self._below(store, top, rest, self._names(store)):
+            return node
+        if node := self._below(store, top, rest, latest := PastNames()):
+            self._past_names[store.feed_id] = latest
+            self.notes.append(LATER_NAMES)
+            return node
+        raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a folder: names above `after` in byte order. Raises: NotFound, Refused."""
         if (store := _store_of(self._reader, ino)) is None:
             return self._reader.tree.list(ino, after, limit)
-        folder = ino & NUMBER_MASK
+        folder, names = ino & NUMBER_MASK, self._names(store)
         query = f"SELECT DISTINCT name {_GONE_FROM} AND name > ? ORDER BY name LIMIT ?"
         found: dict[bytes, Node] = {}
         while len(found) < limit:
             standing = dict(self._present.list(ino, after, limit))
             gone = self._reader.database.column(query, store.store_number, folder, after, limit)
-            links = sorted(name for name in self._names(store).unlinked.get(folder, ()) if name > after)[:limit]
-            if not (pages := [page for page in (standing, gone, links) if page]):
+            lost = names.lost_after(folder, after, limit)
+            if not (pages := [page for page in (standing, gone, lost) if page]):
                 break
-            after = min(map(max, pages))  # up to here both are complete
-            found |= self._as_then(store, folder, standing, min(map(min, pages)), after)
+            after = min(map(max, pages))  # up to here all are complete
+            found |= self._as_then(store, folder, standing, min(map(min, pages)), after, names)
+            found |= self._lost(store, folder, (name for name in lost if name <= after), names)
         return sorted(found.items())[:limit]
-
-    def renamed_from(self, ino: int) -> dict[bytes, int]:
-        """The names that a folder had then and that were renamed since, perhaps back again; with inode numbers."""
-        store = _store_of(self._reader, ino)
-        return dict(self._names(store).renamed.get(ino & NUMBER_MASK, {})) if store else {}
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -125,58 +122,77 @@ class PastTree:
         """A restore must not bring back what a queued change has moved."""
         return self._reader.tree if self._is_one_store else self._reader.tree.committed()
 
-    def _child(self, store: DataStore, folder: Node, name: bytes) -> Node | None:
+    def _below(self, store: DataStore, node: Node, path: bytes, names: PastNames) -> Node | None:
+        for name in filter(None, path.split(b"/")):
+            if not node.is_directory or (child := self._child(store, node, name, names)) is None:
+                return None
+            node = child
+        return node
+
+    def _child(self, store: DataStore, folder: Node, name: bytes, names: PastNames) -> Node | None:
         try:
             standing = {name: self._present.lookup(folder.ino, name)}
         except NotFound:
             standing = {}
         if folder.store_id != store.feed_id:  # it leads to other DataStores
             return standing.get(name)
-        return self._as_then(store, folder.number, standing, name, name).get(name)
+        if name in names.lost.get(folder.number, ()):
+            return self._lost(store, folder.number, [name], names).get(name)
+        return self._as_then(store, folder.number, standing, name, name, names).get(name)
 
     def _as_then(
-        self, store: DataStore, folder: int, standing: dict[bytes, Node], low: bytes, high: bytes
+        self, store: DataStore, folder: int, standing: dict[bytes, Node], low: bytes, high: bytes, names: PastNames
     ) -> dict[bytes, Node]:
-        """What had the names from `low` to `high` in a folder; `standing` is what has them now, and perhaps more."""
+        """What had the names from `low` to `high` in a folder, by the tables; `standing` is what has them now, and
+        perhaps more."""
         last, place = self._last_change(store), (store.store_number, folder, low, high)
-        found = self._standing(store, folder, {name: node for name, node in standing.items() if name <= high}, last)
+        standing = {
+            name: node
+            for name, node in standing.items()
+            if name <= high and not (node.store_id == store.feed_id and names.is_later(folder, name, node.number))
+        }
+        found = self._standing(store, folder, standing, last)
         query = (
             "SELECT name, inode, change, EXISTS (SELECT 1 FROM gone i WHERE i.store = gone.store AND i.parent ="
             f" gone.inode) {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
         )
         rows = self._reader.database.rows(query, *place, last)
         for name, number, change, had_names in rows:  # of several under one name the one that went first stood there
+            if names.is_later(folder, name, number):
+                continue
             if then := self._row_then(store, number, last):
                 found[name] = self._removed_node(store, number, then)
             elif had_names and name not in found and self._holds_earlier(store, number, last):
                 found[name] = self._removed_node(
                     store, number, self._row_then(store, number, change - 1) or _FOLDER_ROW
                 )
-        names = self._names(store)
-        for name, number in names.unlinked.get(folder, {}).items():
-            if low <= name <= high:
-                found.pop(name, None)
-                if node := self._file_then(store, number, last):
-                    found[name] = node
-        for name, node in found.items():
-            if node.store_id == store.feed_id and (more := names.link_counts[node.number]):
-                found[name] = node._replace(link_count=node.link_count + more)
-        return found
+        return found | {name: names.relinked(node) for name, node in found.items() if node.store_id == store.feed_id}
 
-    def _file_then(self, store: DataStore, number: int, last: int) -> Node | None:
-        """A file as it was, wherever it is now; None: that content is not kept."""
-        query = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
-        if self._reader.database.has(query, store.store_number, number, last):
-            with suppress(NotFound):  # removed just now
-                return self._present.get(located(store, number))
-        then = self._row_then(store, number, last)
-        return then and self._removed_node(store, number, then)
+    def _lost(self, store: DataStore, folder: int, wanted: Iterable[bytes], names: PastNames) -> dict[bytes, Node]:
+        """What had these names of `names.lost`, wherever it is now; without files whose content is not kept."""
+        found: dict[bytes, Node] = {}
+        last = self._last_change(store)
+        is_unchanged = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
+        for name in wanted:
+            number = names.lost[folder][name]
+            then = self._row_then(store, number, last)
+            try:
+                node = self._present.get(located(store, number))
+            except NotFound:
+                if then or names.lost.get(number) or held_names(self._reader, store, number):
+                    found[name] = self._removed_node(store, number, then or _FOLDER_ROW)
+            else:
+                if then or self._reader.database.has(is_unchanged, store.store_number, number, last):
+                    found[name] = _with_content(node, then) if then else node
+        return {name: names.relinked(node) for name, node in found.items()}
 
     def _names(self, store: DataStore) -> PastNames:
         if store.feed_id not in self._past_names:
-            names = self._past_names[store.feed_id] = PastNames()
-            if not self._is_one_store:  # a restore links further names itself
-                names.read(self._reader, store, self._last_change(store) // CHANGES_PER_SEQ)
+            names, last_seq = PastNames(), self._last_change(store) // CHANGES_PER_SEQ
+            if not self._is_one_store and not names.read(self._reader, store, last_seq):  # a restore needs none
+                names = PastNames()
+                self.notes.append(f"{store.path.decode(errors='replace')} {UNKNOWN_NAMES}")
+            self._past_names[store.feed_id] = names
         return self._past_names[store.feed_id]
 
     def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
@@ -199,13 +215,7 @@ class PastTree:
             elif change <= last or (node.is_directory and self._holds_earlier(store, node.number, last)):
                 found[name] = node
             elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:
-                content, size, mtime_ns = then
-                found[name] = node._replace(
-                    size_bytes=size,
-                    mtime_ns=mtime_ns,
-                    version_id=content.version_id or None,
-                    hole_bytes=content.hole_bytes,
-                )
+                found[name] = _with_content(node, then)
         return found
 
     def _holds_earlier(self, store: DataStore, folder: int, last: int) -> bool:
@@ -263,6 +273,13 @@ class PastTree:
             if note:
                 self.notes.append(note)
         return self._last_changes[store.feed_id]
+
+
+def _with_content(node: Node, then: _Row) -> Node:
+    content, size, mtime_ns = then
+    return node._replace(
+        size_bytes=size, mtime_ns=mtime_ns, version_id=content.version_id or None, hole_bytes=content.hole_bytes
+    )
 
 
 def last_attributes(reader: Reader, store: DataStore, number: int) -> feed_pb2.InodeAttributes:

@@ -19,7 +19,7 @@ from pathlib import Path
 from collective.catalog import Inline, Node, VersionReference, is_returning
 from collective.catalog.models import folder_entries
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.past_tree import RENAMED_SINCE, PastTree
+from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused
@@ -173,10 +173,7 @@ class _Copy:
             folder, target = waiting.pop()
             self._folders.extend([(folder, target)])
             folded: dict[str, bytes] = {}
-            renamed = self._tree.renamed_from(folder.ino) if isinstance(self._tree, PastTree) else {}
             for name, child in folder_entries(self._tree.list, folder.ino):
-                if renamed.get(name) == child.number:
-                    del renamed[name]
                 inside = target / os.fsdecode(name)
                 if looks_partial(inside):
                     self._taken.add(inside)
@@ -198,8 +195,6 @@ class _Copy:
                         waiting.append((child, inside))
                 except (Conflict, Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
-            for name in sorted(renamed):
-                self._result.left_out.add(RENAMED_SINCE, target / os.fsdecode(name))
 
     def _rename_other_type(self, node: Node, target: Path) -> None:
         """Where a folder meets something else; a symbolic link is replaced anyway. Raises: Misconfigured, Full."""
