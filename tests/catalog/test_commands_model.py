@@ -8,13 +8,17 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from support.catalogs import TestFederation, check_copies, commit_path, operation_id
 
 from collective.catalog import Inline, datastores
+from collective.catalog.models import folder_entries
+from collective.catalog.queries.past_names import PastNames
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.queries.space_used import small_earlier_bytes
 from collective.catalog.requests.planners import PathChange
@@ -60,6 +64,7 @@ class Model:
         self.root, self.ticks = Inode(FOLDER), count(1)
         self.letters, self.depth = self.random.choice([("ab", 1), ("ab", 2), ("ab", 3), ("abc", 2)])
         self.pasts: list[tuple[int, Shape, dict[str, Inode]]] = []  # by time
+        self.running: dict[int, PastTree] = {}  # by time: read before later commands, as by a long `get`
         self.has_links = False
         self.released_ns = 0.0
 
@@ -253,6 +258,7 @@ class Model:
         self.federation.clock.advance(3600)
 
     def restart(self) -> None:
+        self.running.clear()
         self.catalog = self.federation.restart("alice")
 
     def versions_by_file(self, *, behind_others: bool = False) -> Iterator[set[Inode]]:
@@ -328,6 +334,22 @@ class Model:
                 assert path in shown
                 assert past.resolve(address(path)).link_count == [*inodes.values()].count(one)
         assert not past.notes
+        for path in ("", *(path for path in shown if shown[path][0] == FOLDER)):
+            ino = past.resolve(address(path)).ino
+            assert [*folder_entries(partial(past.list, limit=1), ino)] == past.list(ino)
+        if at_ns > self.released_ns:
+            assert self.shown(self.running.setdefault(at_ns, past)) == shape
+            self.check_latest_names(at_ns, {one: shape.get(path, (0, 0))[1] for path, one in inodes.items()})
+
+    def check_latest_names(self, at_ns: int, sizes: dict[Inode, int]) -> None:
+        """Without the entries each file shows with its content of that time, at the place that it had last."""
+        with patch.object(PastNames, "catch_up", return_value=False):
+            shown, places = self.shown(PastTree(self.catalog.reader, at_ns)), self.root.below(gone=True)
+        needed = [(at, one) for at, one in places if any(each in sizes for _, each in one.below(gone=True))]
+        assert shown.items() <= {(at, (one.kind, sizes.get(one, 0))) for at, one in needed}
+        paths = [at for at, _ in set(needed)]
+        shared = tuple(at for at in paths if paths.count(at) > 1)
+        assert {at for at in paths if at and not at.startswith(shared)} <= shown.keys()
 
 
 COMMANDS = (

@@ -1198,5 +1198,5 @@ def test_get_at_undoes_renames(library: Library, source: Path, tmp_path: Path) -
     assert not library.told("get", "--at", then, "/media/in", tmp_path / "back")["notes"]
     assert shape(tmp_path / "back") | {b".": before[b"."]} == before
     (note,) = library.told("get", "--at", then, "/media/in/later", tmp_path / "later")["notes"]
-    assert "latest names" in note
+    assert "that path is newer" in note
     assert (tmp_path / "later/b.locked").read_text() == "2\n"

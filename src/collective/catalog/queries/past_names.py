@@ -23,7 +23,10 @@ _IN_TRASH = (
 class PastNames:
     """It takes no memory for what the tables show: new files, and the last names of files in the trash."""
 
-    def __init__(self) -> None:
+    def __init__(self, last_seq: int | None = None) -> None:
+        """`last_seq`: the last entry of that time. Without it nothing is undone, which gives the latest names."""
+        self._read_seq = last_seq
+        self.later_folders: set[int] = set()
         self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
         self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
         self._gained: dict[int, set[tuple[int, bytes]]] = {}  # by inode
@@ -31,7 +34,8 @@ class PastNames:
 
     def lost_after(self, folder: int, after: bytes, limit: int) -> list[bytes]:
         """A page of a folder's names in `lost`."""
-        names = self._sorted.get(folder, [])
+        if len(names := self._sorted.get(folder, [])) < len(self.lost.get(folder, ())):
+            names = self._sorted[folder] = sorted(self.lost[folder])
         start = bisect_right(names, after)
         return names[start : start + limit]
 
@@ -44,23 +48,43 @@ class PastNames:
         """Whether an inode got this name since. If it also had it then, it is in `lost`."""
         return (folder, name) in self._gained.get(number, ())
 
-    def read(self, reader: Reader, store: DataStore, last_seq: int) -> bool:
-        """Undo the entries after `last_seq`, the newest first. False if a snapshot has replaced some, or they change
-        too many names: this object is then unusable."""
-        feed, database = reader.feed(store.feed_id), reader.database
-        if feed is None or (feed.dropped_seq and last_seq <= feed.dropped_seq):
+    def catch_up(self, reader: Reader, store: DataStore) -> bool:
+        """Undo the entries that were applied since the last call. False if a snapshot has replaced some, or they
+        change too many names: this object is then unusable."""
+        if self._read_seq is None or (feed := reader.feed(store.feed_id)) is None:
+            return True
+        if feed.dropped_seq and self._read_seq <= feed.dropped_seq:
             return False
-        for seq in range(feed.head.seq, last_seq, -1):
-            raw = database.value("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed.id, seq)
+        seqs, self._read_seq = range(feed.opened_seq, self._read_seq, -1), feed.opened_seq
+        if not (self.lost or self._gained):
+            return self._read(reader, store, feed.id, seqs)
+        newer = PastNames()
+        if not newer._read(reader, store, feed.id, seqs):
+            return False
+        for folder, names in newer.lost.items():
+            for name, number in names.items():
+                if not self.is_later(folder, name, number):
+                    self.lost.setdefault(folder, {}).setdefault(name, number)
+        for number, places in newer._gained.items():
+            self._gained.setdefault(number, set()).update(places)
+        self._lost_links.update(newer._lost_links)
+        self.later_folders |= newer.later_folders
+        return len(self._lost_links) <= MOST_INODES
+
+    def _read(self, reader: Reader, store: DataStore, feed: int, newest_first: range) -> bool:
+        database = reader.database
+        for seq in newest_first:
+            raw = database.value("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed, seq)
             if raw is None or (entry := reader.decrypted(parse_entry(raw))) is None:
-                continue
+                return False
+            skipped = database.column("SELECT number FROM refused WHERE tree = ? AND seq = ?", store.store_number, seq)
             removed = [bounded(n) for one in entry.operations if (n := one.unlink.inode or one.rename.replaced_inode)]
             to_trash = {change for (change,) in database.rows_in(_IN_TRASH, store.store_number, ids=removed)}
             for change, operation in reversed(list(enumerate(entry.operations, seq * CHANGES_PER_SEQ))):
-                self._undo(operation, is_in_trash=change in to_trash)
+                if change % CHANGES_PER_SEQ not in skipped:
+                    self._undo(operation, is_in_trash=change in to_trash)
             if len(self._lost_links) > MOST_INODES:
                 return False
-        self._sorted = {folder: sorted(names) for folder, names in self.lost.items()}
         return True
 
     def _undo(self, operation: feed_pb2.TreeOperation, *, is_in_trash: bool) -> None:
@@ -69,11 +93,15 @@ class PastNames:
                 new = operation.create
                 self._gain(new.parent, new.name, new.inode)
                 del self._lost_links[new.inode]
-                if not stat.S_ISDIR(new.mode):
+                if stat.S_ISDIR(new.mode):
+                    self.later_folders.add(new.inode)
+                else:
                     del self._gained[new.inode]
             case "link":
                 self._gain(operation.link.parent, operation.link.name, operation.link.inode)
-            case "unlink" if not is_in_trash:
+            case "unlink" if is_in_trash:  # earlier releases wrote a `replaced_inode` that had left the name before
+                self.lost.get(operation.unlink.parent, {}).pop(operation.unlink.name, None)
+            case "unlink":
                 self._lose(operation.unlink.parent, operation.unlink.name, operation.unlink.inode)
             case "rename" if (move := operation.rename).inode != move.replaced_inode:
                 self._gain(move.to_parent, move.to_name, move.inode)

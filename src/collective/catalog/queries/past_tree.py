@@ -11,8 +11,10 @@ import builtins
 import json
 import stat
 from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
+from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CommittedTree
 from collective.catalog.queries.feed_times import place_to_show
 from collective.catalog.queries.joined_tree import JoinedTree
@@ -26,7 +28,7 @@ from collective.wire import feed_pb2
 
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
 FILE_MODE = stat.S_IFREG | 0o644
-LATER_NAMES = "that path is newer: files have their contents of that time, under their latest names"
+LATER_NAMES = "that path is newer: this is what was renamed or moved there, as it was at that time"
 UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
@@ -54,10 +56,7 @@ class PastTree:
         self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
-        """A path that only later renames have made turns the whole tree to the latest names, with a note.
-
-        Raises: NotFound, Refused (not readable here).
-        """
+        """A path that only later renames have made is accepted, with a note. Raises: NotFound, Refused."""
         try:
             store, rest = self._reader.tree.datastore_at(path, owner)
         except NotFound:
@@ -65,19 +64,26 @@ class PastTree:
         top = self._reader.tree.resolve(store.path, store.owner)
         if self._last_change(store) < CHANGES_PER_SEQ:  # before its first entry
             raise NotFound(f"there was no {store.path.decode(errors='replace')} at that time")
-        if node := self._below(store, top, rest, self._names(store)):
-            return node
-        if node := self._below(store, top, rest, latest := PastNames()):
-            self._past_names[store.feed_id] = latest
-            self.notes.append(LATER_NAMES)
-            return node
+        with self._one_state():
+            names = self._names(store)
+            if node := self._below(store, top, rest, names):
+                return node
+            if node := self._below(store, top, rest, names, PastNames()):
+                self.notes.append(LATER_NAMES)
+                return node
         raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a folder: names above `after` in byte order. Raises: NotFound, Refused."""
         if (store := _store_of(self._reader, ino)) is None:
             return self._reader.tree.list(ino, after, limit)
+        with self._one_state():
+            return self._page(store, ino, after, limit)
+
+    def _page(self, store: DataStore, ino: int, after: bytes, limit: int) -> builtins.list[tuple[bytes, Node]]:
         folder, names = ino & NUMBER_MASK, self._names(store)
+        if folder in names.later_folders:  # reached by a later path
+            names = PastNames()
         query = f"SELECT DISTINCT name {_GONE_FROM} AND name > ? ORDER BY name LIMIT ?"
         found: dict[bytes, Node] = {}
         while len(found) < limit:
@@ -89,7 +95,20 @@ class PastTree:
             after = min(map(max, pages))  # up to here all are complete
             found |= self._as_then(store, folder, standing, min(map(min, pages)), after, names)
             found |= self._lost(store, folder, (name for name in lost if name <= after), names)
+            for name, node in () if self._is_one_store else standing.items():
+                if node.is_directory and name <= after and (name not in found or found[name].ino != node.ino):
+                    self._note_datastores(store, ino, name)
         return sorted(found.items())[:limit]
+
+    def _note_datastores(self, store: DataStore, ino: int, name: bytes) -> None:
+        """Those at or below a name that meant another folder then, or none. They have only their present paths."""
+        tree = self._reader.tree.committed()
+        path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
+        for inner in tree.namespace.roots.values():
+            if path_covers(path, shown := tree.shown_path(inner)) and self._last_change(inner) >= CHANGES_PER_SEQ:
+                note = f"the DataStore {shown.decode(errors='replace')} may be left out: ask for it by that path"
+                if note not in self.notes:
+                    self.notes.append(note)
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -122,12 +141,17 @@ class PastTree:
         """A restore must not bring back what a queued change has moved."""
         return self._reader.tree if self._is_one_store else self._reader.tree.committed()
 
-    def _below(self, store: DataStore, node: Node, path: bytes, names: PastNames) -> Node | None:
+    def _one_state(self) -> AbstractContextManager[None]:
+        """Names and tables must match. Not for a restore: threads share the view of queued changes that it reads."""
+        return nullcontext() if self._is_one_store else self._reader.database.read_transaction()
+
+    def _below(self, store: DataStore, top: Node, path: bytes, *choices: PastNames) -> Node | None:
+        """Each name of the path may be from any of `choices`; the first is preferred."""
+        nodes = [top]
         for name in filter(None, path.split(b"/")):
-            if not node.is_directory or (child := self._child(store, node, name, names)) is None:
-                return None
-            node = child
-        return node
+            found = (self._child(store, one, name, names) for one in nodes if one.is_directory for names in choices)
+            nodes = [*dict.fromkeys(filter(None, found))]
+        return next(iter(nodes), None)
 
     def _child(self, store: DataStore, folder: Node, name: bytes, names: PastNames) -> Node | None:
         try:
@@ -136,8 +160,8 @@ class PastTree:
             standing = {}
         if folder.store_id != store.feed_id:  # it leads to other DataStores
             return standing.get(name)
-        if name in names.lost.get(folder.number, ()):
-            return self._lost(store, folder.number, [name], names).get(name)
+        if name in names.lost.get(folder.number, ()) and (lost := self._lost(store, folder.number, [name], names)):
+            return lost[name]
         return self._as_then(store, folder.number, standing, name, name, names).get(name)
 
     def _as_then(
@@ -188,11 +212,11 @@ class PastTree:
 
     def _names(self, store: DataStore) -> PastNames:
         if store.feed_id not in self._past_names:
-            names, last_seq = PastNames(), self._last_change(store) // CHANGES_PER_SEQ
-            if not self._is_one_store and not names.read(self._reader, store, last_seq):  # a restore needs none
-                names = PastNames()
-                self.notes.append(f"{store.path.decode(errors='replace')} {UNKNOWN_NAMES}")
-            self._past_names[store.feed_id] = names
+            last_seq = self._last_change(store) // CHANGES_PER_SEQ
+            self._past_names[store.feed_id] = PastNames(None if self._is_one_store else last_seq)  # a restore: latest
+        if not self._past_names[store.feed_id].catch_up(self._reader, store):
+            self._past_names[store.feed_id] = PastNames()
+            self.notes.append(f"{store.path.decode(errors='replace')} {UNKNOWN_NAMES}")
         return self._past_names[store.feed_id]
 
     def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
