@@ -83,17 +83,18 @@ def test_a_skipped_operation_is_not_undone(federation: TestFederation, alice: Ca
     assert sizes(past) == {b"/m/c": 1, b"/m/d/b": 2}
 
 
-def test_a_queued_rename_whose_target_had_gone_replaced_nothing(federation: TestFederation, alice: Catalog) -> None:
+def test_a_queued_rename_whose_target_had_gone_hides_nothing(federation: TestFederation, alice: Catalog) -> None:
+    """Its entry still names the target, which therefore shows under both names."""
     plan = planned_move(alice, b"/m/d/a", b"/m/d/b")
     move(alice, b"/m/d/b", b"/m/c")
     past, now = passed(federation), federation.clock.wall()
     commit_operations(
         alice.writer, plan.store.feed_id, plan.changes, actor_domain=alice.own_domain, now=now, compare_and_set=False
     )
-    assert sizes(past) == {b"/m/d/a": 1, b"/m/c": 2}
+    assert sizes(past) == {b"/m/d/a": 1, b"/m/c": 2, b"/m/d/b": 2}
 
 
-def test_a_stale_replaced_inode_of_an_earlier_release_hides_nothing(federation: TestFederation, alice: Catalog) -> None:
+def test_a_stale_replaced_inode_hides_no_removed_file(federation: TestFederation, alice: Catalog) -> None:
     plan = planned_move(alice, b"/m/d/a", b"/m/d/b")
     move(alice, b"/m/d/b", b"/m/c")
     put(alice, b"/m/d/b", b"new")

@@ -99,7 +99,7 @@ class PastNames:
                     del self._gained[new.inode]
             case "link":
                 self._gain(operation.link.parent, operation.link.name, operation.link.inode)
-            case "unlink" if is_in_trash:  # earlier releases wrote a `replaced_inode` that had left the name before
+            case "unlink" if is_in_trash:  # a queued rename's `replaced_inode` may have left the name before
                 self.lost.get(operation.unlink.parent, {}).pop(operation.unlink.name, None)
             case "unlink":
                 self._lose(operation.unlink.parent, operation.unlink.name, operation.unlink.inode)
