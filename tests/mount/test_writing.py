@@ -2110,12 +2110,12 @@ async def test_trash_list_waits_for_removals_but_not_for_uploads(home: Home, mon
     mount = await home.mount()
     write_back, old = mount.writing.write_back, await create(mount, top(mount), b"old", b"x")
     await write_back.flush(old.store_id, old.ino)
-    monkeypatch.setattr(mount.committer, "upload", lambda content: asyncio.Event().wait())
-    await create(mount, top(mount), b"large", LOG)
-    await mount.files.unlink(top(mount), b"old")
-    request = control_pb2.FlushMountsRequest(paths=[b"/"], recursive=True, awaits_backlog=True, names_only=True)
-    await asyncio.wait_for(write_back.flush_paths(request), 5)
-    assert stored(home, mount) == {b"large": b""}
+    async with held_uploads(mount):
+        await create(mount, top(mount), b"large", LOG)
+        await mount.files.unlink(top(mount), b"old")
+        request = control_pb2.FlushMountsRequest(paths=[b"/"], recursive=True, awaits_backlog=True, names_only=True)
+        await asyncio.wait_for(write_back.flush_paths(request), 5)
+        assert stored(home, mount) == {b"large": b""}
 
 
 async def remove_indexed_piece(mount: Mount) -> Node:
