@@ -1200,3 +1200,14 @@ def test_get_at_undoes_renames(library: Library, source: Path, tmp_path: Path) -
     (note,) = library.told("get", "--at", then, "/media/in/later", tmp_path / "later")["notes"]
     assert "that path is newer" in note
     assert (tmp_path / "later/b.locked").read_text() == "2\n"
+
+
+@pytest.mark.parametrize(("stored", "local"), [(Path.touch, Path.mkdir), (Path.mkdir, Path.touch)])
+def test_get_names_the_remedy_for_another_file_type(
+    library: Library, source: Path, tmp_path: Path, stored, local
+) -> None:
+    stored(source / "name")
+    library.run("put", source, "/media/in")
+    (back := tmp_path / "back").mkdir()
+    local(back / "name")
+    assert "--exact" in library.run("get", "/media/in", back, fails=True).exception.hint

@@ -162,7 +162,9 @@ def writing_to(target: Path) -> Iterator[None]:
                 f"{what}: that disk does not allow this name",
                 'fetch it under another name: in UTF-8, without " * : < > ? \\ |, and with no dot or space at its end',
             ) from error
-        raise Misconfigured(f"{what}: {error.strerror}") from error
+        is_in_the_way = error.errno in (errno.EEXIST, errno.EISDIR)
+        hint = "rename or remove what is there; or see --exact in `collective get --help`" if is_in_the_way else ""
+        raise Misconfigured(f"{what}: {error.strerror}", hint) from error
 
 
 def if_supported(change: Callable[[], None]) -> bool:
