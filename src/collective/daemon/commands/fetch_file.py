@@ -163,7 +163,7 @@ def writing_to(target: Path) -> Iterator[None]:
                 'fetch it under another name: in UTF-8, without " * : < > ? \\ |, and with no dot or space at its end',
             ) from error
         is_in_the_way = error.errno in (errno.EEXIST, errno.EISDIR)
-        hint = "rename or remove what is there; or see --exact in `collective get --help`" if is_in_the_way else ""
+        hint = "rename or remove what is there; with `get`, see also its option --exact" if is_in_the_way else ""
         raise Misconfigured(f"{what}: {error.strerror}", hint) from error
 
 
