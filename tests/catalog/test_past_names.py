@@ -132,3 +132,16 @@ def test_a_nested_datastore_whose_folder_has_changed_is_named(
     (note,) = past.notes
     assert inner.decode() in note
     assert sizes(past, inner) == {inner + b"/c": 3}
+
+
+def test_a_stale_replaced_folder_does_not_show_inside_itself(federation: TestFederation, alice: Catalog) -> None:
+    for path in (b"/m/d/moved", b"/m/d/target"):
+        commit_path(alice, operation_id(), control_pb2.MakeDirectory(path=path), "")
+    queued = planned_move(alice, b"/m/d/moved", b"/m/d/free").changes[0].operation
+    queued.rename.to_name, queued.rename.replaced_inode = b"target", alice.reader.tree.resolve(b"/m/d/target").number
+    move(alice, b"/m/d/target", b"/m/top")
+    move(alice, b"/m/d", b"/m/top")
+    past = passed(federation)
+    append(alice, queued)
+    ((_, inner),) = past.list(past.resolve(b"/m/top").ino)
+    assert [name for name, _ in past.list(inner.ino)] == [b"a", b"b", b"moved"]

@@ -53,6 +53,7 @@ class PastTree:
         self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
         self._past_names: dict[bytes, PastNames] = {}  # by DataStore
+        self._parents: dict[int, int] = {}  # by ino: where each folder was last listed
         self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
@@ -95,10 +96,20 @@ class PastTree:
             after = min(map(max, pages))  # up to here all are complete
             found |= self._as_then(store, folder, standing, min(map(min, pages)), after, names)
             found |= self._lost(store, folder, (name for name in lost if name <= after), names)
+            found = self._without_cycles(ino, found)
             for name, node in () if self._is_one_store else standing.items():
                 if node.is_directory and name <= after and (name not in found or found[name].ino != node.ino):
                     self._note_datastores(store, ino, name)
         return sorted(found.items())[:limit]
+
+    def _without_cycles(self, ino: int, found: dict[bytes, Node]) -> dict[bytes, Node]:
+        """Undoing a rename whose target had moved away can put a folder below itself."""
+        above = [ino]
+        while parent := self._parents.get(above[-1]):
+            above.append(parent)
+        found = {name: node for name, node in found.items() if node.ino not in above}
+        self._parents |= {node.ino: ino for node in found.values() if node.is_directory}
+        return found
 
     def _note_datastores(self, store: DataStore, ino: int, name: bytes) -> None:
         """Those at or below a name that meant another folder then, or none. They have only their present paths."""
