@@ -10,9 +10,9 @@ from unittest.mock import patch
 import pytest
 from replay_world import ROOT, Mount, World, mounted, replayed, submitted, until
 
+from collective.catalog.commit.preconditions import expectation_of
 from collective.core.errors import Full, Unreachable
 from collective.mount.writeback.file_flushes import FileFlusher, Settled
-from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
 
 LARGE = b"x" * 10_000
@@ -36,7 +36,7 @@ def link(mount: Mount, number: int, name: bytes, *, promised: bool = False) -> f
 def remove_backup(mount: Mount, number: int) -> feed_pb2.OperationId:
     operation = mount.operation()
     operation.unlink.CopyFrom(feed_pb2.Unlink(inode=number, parent=ROOT, name=b"backup"))
-    expect_content(operation, number, feed_pb2.Content(inline=b"old"))
+    operation.expectations.append(expectation_of(number, feed_pb2.Content(inline=b"old")))
     mount.replay.change(mount.world.store_id, operation)
     return operation.id
 
@@ -45,7 +45,7 @@ async def save_expecting(mount: Mount, old: int) -> int:
     new, operation = await mount.put(b"tmp", LARGE), mount.operation()
     names = {"from_parent": ROOT, "from_name": b"tmp", "to_parent": ROOT, "to_name": b"text"}
     operation.rename.CopyFrom(feed_pb2.Rename(inode=new, replaced_inode=old, **names))
-    expect_content(operation, old, feed_pb2.Content(inline=b"old"))
+    operation.expectations.append(expectation_of(old, feed_pb2.Content(inline=b"old")))
     mount.replay.change(mount.world.store_id, operation)
     return new
 

@@ -12,6 +12,7 @@ from support.writing import FOLDER, REFUSAL, World, WritingMember
 
 from collective.catalog import DataStore, Inline, datastores
 from collective.catalog.commit import dependencies, outbox
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.queries import joined_tree
 from collective.catalog.queries.queued_store import QueuedStore
@@ -254,7 +255,7 @@ async def test_a_file_that_was_shrunk_is_saved_once_its_large_contents_are_disca
 def unlink(member: WritingMember, file: Staged) -> Staged:
     create = file.operation.create
     change = member.change(unlink=feed_pb2.Unlink(parent=1, name=create.name, inode=create.inode))
-    expect_content(change.operation, create.inode, create.content)
+    change.operation.expectations.append(expectation_of(create.inode, create.content))
     return change
 
 

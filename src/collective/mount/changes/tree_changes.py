@@ -12,6 +12,7 @@ import stat
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import MAX_NAME_BYTES
@@ -31,7 +32,6 @@ from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.trash import TrashPlaces
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
-from collective.mount.writeback.flush import expect_content
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
 
@@ -367,9 +367,9 @@ class TreeChanges:
         if not ((is_foreign or may_be_late) and stat.S_ISREG(lost.mode) and (is_last or operation.HasField("rename"))):
             return
         if (file := self._write_back.dirty.get(lost.ino)) is None:
-            expect_content(operation, lost.number, self._view.content(lost).to_content())
+            operation.expectations.append(expectation_of(lost.number, self._view.content(lost).to_content()))
         elif is_foreign and is_last and (content := self._write_back.content_at_removal(file)) is not None:
-            expect_content(operation, lost.number, content)
+            operation.expectations.append(expectation_of(lost.number, content))
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:
         """The keys, and that of the directory that is replaced, so that it stays empty until it is gone."""

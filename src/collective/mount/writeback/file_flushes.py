@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
@@ -29,7 +30,7 @@ from collective.core.tasks import is_set_within
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
-from collective.mount.writeback.flush import Flush, expect_content, fill_create
+from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import IsCommitted, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
@@ -376,7 +377,7 @@ class FileFlusher:
         for item in queue.outdated_by(committed):
             change = committed.operation.set_content
             item.operation.ClearField("expectations")
-            expect_content(item.operation, change.inode, change.content)
+            item.operation.expectations.append(expectation_of(change.inode, change.content))
             self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=item.in_doubt)
 
     async def _store(self, flush: Flush) -> None:

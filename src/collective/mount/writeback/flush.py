@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from blake3 import blake3
-
 from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.mount.writeback.dirty_files import DirtyFile, FrozenContent
@@ -114,13 +112,3 @@ def fill_create(create: feed_pb2.Create, data: bytes, mtime_ns: int) -> None:
     create.mtime_nanoseconds = mtime_ns
     create.content.size_bytes = len(data)
     create.content.inline = data
-
-
-def expect_content(operation: feed_pb2.TreeOperation, number: int, content: feed_pb2.Content) -> None:
-    """Have an operation done as it is only if the file has this content then."""
-    expected = operation.expectations.add().content
-    expected.inode = number
-    if content.version_id:
-        expected.version_id = content.version_id
-    else:
-        expected.inline_hash = blake3(content.inline).digest()

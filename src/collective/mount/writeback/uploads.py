@@ -15,6 +15,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from collective.catalog import Inline, VersionReference
+from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.batching import Batcher
 from collective.core.errors import Corrupt, NotFound
@@ -25,7 +26,6 @@ from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
 from collective.mount.writeback.dirty_files import DirtyFile, FrozenContent
 from collective.mount.writeback.extents import BASE, ZEROS, Piece
-from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
 
 SMALL_BYTES = 256 * KIB
@@ -208,5 +208,5 @@ class Uploads:
         change.inode = frozen.ino & NUMBER_MASK
         change.content.CopyFrom(content)
         change.mtime_nanoseconds = frozen.mtime_ns
-        expect_content(operation, change.inode, frozen.base.to_content())
+        operation.expectations.append(expectation_of(change.inode, frozen.base.to_content()))
         return submit_pb2.StagedOperation(operation=operation)
