@@ -21,7 +21,7 @@ _IN_TRASH = (
 
 
 class PastNames:
-    """It takes no memory for what the tables show: new files, and the last names of files in the trash."""
+    """The names lost and gained after an entry, except what the tables show: new files, and last names in the trash."""
 
     def __init__(self, last_seq: int | None = None) -> None:
         """`last_seq`: the last entry of that time. Without it nothing is undone, which gives the latest names."""

@@ -1,7 +1,7 @@
 """The tree of DataStores as it was at an earlier time, as far as contents are kept.
 
 What is there now, without what came later; with what was removed since, and each file with the content that it had.
-The entries since then give the names of that time (`past_names`). Without them, what was renamed stands under its
+Undoing later entries gives the names of that time (`past_names`). Without them, what was renamed stands under its
 last name, and a folder that was made later shows if something of that time was moved into it.
 """
 

@@ -185,7 +185,7 @@ async def put_path(
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
             if options.exact and store.readable:
-                await put.compare_names(file for file in part if file.path != path)
+                await put.prepare_exact(file for file in part if file.path != path)
             stored += await put.run(part)
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, standing)
@@ -265,7 +265,7 @@ class _Put:
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
     _split: set[bytes] = field(default_factory=set)  # paths whose stored file is also that of another source file
 
-    async def compare_names(self, files: Iterable[LocalFile]) -> None:
+    async def prepare_exact(self, files: Iterable[LocalFile]) -> None:
         """Find the hard links to split. Where a folder meets something else, give the stored one a conflict name: in
         the trash, the only copy of a folder that became a link to another disk would expire."""
         reader, seen = self.side.reader, set[int]()
