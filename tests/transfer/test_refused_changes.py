@@ -17,7 +17,6 @@ from collective.catalog.deleted_datastores import bring_datastore_back, delete_d
 from collective.catalog.queries import joined_tree
 from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.rights import revoke
-from collective.mount.writeback.flush import expect_content
 from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -242,7 +241,7 @@ async def test_a_file_that_was_shrunk_is_saved_once_its_large_contents_are_disca
     edits = []
     for before, after in itertools.pairwise([b"", b"more than the quota", b"still too much", b"less"]):
         edits.append(write(member, new, after))
-        expect_content(edits[-1].operation, move.inode, feed_pb2.Content(inline=before))
+        edits[-1].operation.expectations.append(expectation_of(move.inode, feed_pb2.Content(inline=before)))
     await submit(member, media, old, new, *edits, member.change(rename=move))
     listed = outbox.pending(member.catalog.writer)
     for indices in discards:
