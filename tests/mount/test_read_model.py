@@ -8,12 +8,11 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import nullcontext, suppress
-from functools import wraps
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from simulation.loop import VirtualLoop
+from simulation.loop import in_virtual_time
 from virtual_holders import HOLE, File, Home, World
 
 from collective.core.errors import CollectiveError, Corrupt
@@ -80,7 +79,7 @@ class Story(World):
         spare_bytes = sum(size * len(buffers) for size, buffers in cache._spare.items())
         assert cache.allocated_bytes == spare_bytes + sum(len(slot.buffer) for slot in cache._slots.values())
         assert not any([reader.is_fetching, reader._fetches._ahead_count, reader._fetches._all.size_bytes])
-        assert not any([reader._tasks, reader._contents._in_use, reader._retries._waiting, reader._short._fetching])
+        assert not any([reader._tasks, reader._contents.in_use, reader._retries._waiting, reader._short._fetching])
         assert not any([self.fetcher.short_reads.under_way, self.fetcher.cache and self.fetcher.cache._queued_bytes])
         assert all(end._outgoing.is_idle for home in self.homes.values() for end in home.pipes)
 
@@ -98,6 +97,8 @@ class Story(World):
                 file.holders = [*dice.sample(self.failing, dice.randint(1, 2)), *({self.healthy} & {*file.holders})]
             elif mishap == "damaged cache":
                 self.damage_cache()
+            elif not mishap:
+                self.reader._shrink()  # reads may wait for longer than it takes the cache to count as idle
             await asyncio.sleep(dice.random() * dice.choice([0.3, 3, 30]))
 
     def damage_cache(self) -> None:
@@ -172,15 +173,6 @@ def forbid_late_writes(world: World):
         return arriving
 
     return patch.multiple(VersionSource, fill=fill, read_short=read_short)
-
-
-def in_virtual_time(test):
-    @wraps(test)
-    def run(**arguments):
-        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-            runner.run(test(**arguments))
-
-    return run
 
 
 async def read_seconds(reader, file: File, start_mib: int, size_mib: int = 1) -> float:

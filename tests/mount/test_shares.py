@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Iterable
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from memory_library import MemoryNames, MemorySources, pattern_bytes
+from simulation.loop import in_virtual_time
 
 from collective.catalog.models import VersionReference
 from collective.core.layout import SEGMENT_BYTES, VersionLayout
@@ -19,7 +21,7 @@ from collective.core.sizes import KIB, MIB
 from collective.mount.library_interface import Sources
 from collective.mount.read.contents import Content
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
-from collective.mount.read.reader import ContentReader
+from collective.mount.read.reader import BLOCKS_KEPT_BEHIND, IDLE_SECONDS, ContentReader
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
 from collective.mount.settings import MINIMUM_CACHE_BYTES, MountSettings
 
@@ -146,3 +148,52 @@ async def test_a_film_gets_the_share_of_a_reader_that_has_left(
         waited = reader.statistics.waited
         await read_in_turns(reader, [open_new(reader, names, 11, 16 * MIB)], 16 * MIB)
         assert reader.statistics.waited - waited <= 16, "each read of the first run, then once a run"
+
+
+async def read_mib(reader: ContentReader, content: Content, places: Iterable[int]) -> None:
+    for at in places:
+        await reader.read(content, at * MIB, MIB)
+        while reader.is_fetching:
+            await asyncio.sleep(0)
+
+
+async def test_a_film_larger_than_the_cache_reuses_the_blocks_behind_it(names, sources, tmp_path) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=32 * MIB, read_ahead_bytes=2 * RUN_BYTES)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        await read_mib(reader, open_new(reader, names, 0, 40 * MIB), range(40))
+        assert reader._cache.allocated_bytes == (BLOCKS_KEPT_BEHIND + 1 + 2) * RUN_BYTES
+    assert sources.filled_bytes == 40 * MIB
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "places"),
+    [
+        (30, [*range(30)] * 2),
+        (40, [*range(8), *(at for step in range(16) for at in (step, 8 + 2 * step, 9 + 2 * step))]),
+    ],
+    ids=["it fits into the cache", "a slower reader follows"],
+)
+async def test_blocks_stay_for_a_second_reader(names, sources, tmp_path, size_mib, places) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=38 * MIB, read_ahead_bytes=RUN_BYTES)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        await read_mib(reader, open_new(reader, names, 0, size_mib * MIB), places)
+    assert sources.filled_bytes == size_mib * MIB
+
+
+@in_virtual_time
+async def test_an_idle_cache_keeps_only_the_read_ahead_of_open_files(names, sources, tmp_path) -> None:
+    settings = MountSettings(tmp_path, read_ahead_bytes=8 * MIB)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        film = open_new(reader, names, 0, 40 * MIB)
+        await read_mib(reader, film, range(16))
+        await asyncio.sleep(2 * IDLE_SECONDS + 1)
+        assert reader._cache.allocated_bytes == 8 * MIB
+        waited = reader.statistics.waited
+        await read_mib(reader, film, range(16, 24))
+        assert reader.statistics.waited == waited
+
+        reader.close(film)
+        await asyncio.sleep(2 * IDLE_SECONDS + 1)
+        assert reader._cache.allocated_bytes == 0
+        await read_mib(reader, reader.open(film.reference), range(24, 40))
+        assert reader.statistics.waited == waited + 1, "read-ahead resumes at once"

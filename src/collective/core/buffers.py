@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import mmap
 
+from collective.core.idle_timer import IdleTimer
+
+IDLE_SECONDS = 15.0  # players fetch more often
 _LARGE_PAGE_BYTES = 2 << 20
 
 
@@ -18,17 +21,16 @@ def fresh_buffer(size_bytes: int, *, large_pages: bool = True) -> mmap.mmap:
 
 
 class BufferPool:
-    """Buffers given back wait here for the next who takes one, `keep_bytes` of them at most. Not thread-safe."""
+    """Keeps up to `keep_bytes` of returned buffers for reuse, and frees them when idle. One event loop owns it."""
 
     def __init__(self, keep_bytes: int) -> None:
         self._keep_bytes = keep_bytes
         self._spare: list[mmap.mmap] = []
         self.spare_bytes = 0
-        self._taken = False  # since the last `rest`
+        self._idle = IdleTimer(IDLE_SECONDS, self.clear)
 
     def take(self, size_bytes: int) -> mmap.mmap:
         """At least so many bytes; they hold what they last held."""
-        self._taken = True
         for index in range(len(self._spare) - 1, -1, -1):  # the last one given back is the warmest
             if len(self._spare[index]) >= size_bytes:
                 buffer = self._spare.pop(index)
@@ -43,15 +45,8 @@ class BufferPool:
         if self.spare_bytes + len(buffer) <= self._keep_bytes:
             self._spare.append(buffer)
             self.spare_bytes += len(buffer)
-
-    def rest(self) -> None:
-        """Called now and then, when there is little to do: what was not used since then goes back to the
-        system."""
-        if not self._taken:
-            self.clear()
-        self._taken = False
+            self._idle.touch()
 
     def clear(self) -> None:
-        """What waits goes back to the system."""
         self._spare.clear()
         self.spare_bytes = 0

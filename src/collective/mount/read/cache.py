@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import mmap
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Container, Hashable
 from dataclasses import dataclass
 
 from collective.core.buffers import fresh_buffer
@@ -104,6 +104,19 @@ class SlotCache:
     def peek(self, key: BlockKey) -> Slot | None:
         """The slot of this block, without using it."""
         return self._slots.get(key)
+
+    def drop_passed(self, key: BlockKey) -> None:
+        """Free this block's buffer for the next slot, if its reader is beyond it."""
+        if (slot := self._slots.get(key)) is not None and slot.passed and not slot.pins:
+            self._evict(slot)
+
+    def shrink(self, in_use: Container[Hashable]) -> None:
+        """Free all memory but pinned slots, and those of the contents `in_use` that no reader has passed."""
+        for slot in list(self._slots.values()):
+            if not slot.pins and (slot.passed or slot.key[0] not in in_use):
+                self._evict(slot)
+        while self._free_spare():
+            pass
 
     def _buffer(self, size_bytes: int, now: float, *, ahead: bool) -> mmap.mmap | None:
         wanted = max(SEGMENT_BYTES, 1 << (size_bytes - 1).bit_length())

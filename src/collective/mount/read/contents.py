@@ -91,22 +91,22 @@ class ContentTable:
 
     def __init__(self, settings: MountSettings) -> None:
         self._settings = settings
-        self._in_use: dict[Hashable, Content] = {}
-        self._idle = BoundedMap[Hashable, Content](settings.idle_contents)
+        self.in_use: dict[Hashable, Content] = {}
+        self.idle = BoundedMap[Hashable, Content](settings.idle_contents)
 
     def find(self, key: Hashable) -> Content | None:
-        return self._in_use.get(key) or self._idle.get(key)
+        return self.in_use.get(key) or self.idle.get(key)
 
     def acquire(self, reference: VersionReference) -> Content:
         """The content of `reference` with one user more."""
         key = content_key(reference)
-        content = self._in_use.get(key) or self._idle.pop(key, None)
+        content = self.in_use.get(key) or self.idle.pop(key, None)
         if content is None:
             # Half the memory at most is bytes that were not asked for yet, whatever the setting says.
             maximum_bytes = min(self._settings.read_ahead_bytes, self._settings.cache_size_bytes // 2)
             readahead = ReadAhead(reference.size_bytes, maximum_bytes=maximum_bytes)
             content = Content(reference, readahead, reference.size_bytes * 3 // 4)
-        self._in_use[key] = content
+        self.in_use[key] = content
         content.users += 1
         return content
 
@@ -114,4 +114,4 @@ class ContentTable:
         """One user less."""
         content.users -= 1
         if not content.users:
-            self._idle[content.key] = self._in_use.pop(content.key)
+            self.idle[content.key] = self.in_use.pop(content.key)

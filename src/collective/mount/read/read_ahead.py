@@ -145,9 +145,18 @@ class ReadAhead:
             if stream.scheduled == span.end:
                 stream.scheduled = max(stream.frontier, span.start)
 
+    def reschedule(self) -> None:
+        """What was fetched ahead has left the cache: offer it again."""
+        for stream in self.streams:
+            stream.scheduled = stream.frontier
+
     def passed(self, start: int, end: int) -> bool:
         """Whether a proven reader read all of `start` to `end` and is beyond it: those bytes may go first."""
         return any(stream.frontier >= end and stream.frontier - stream.proven <= start for stream in self.streams)
+
+    def has_reader_before(self, offset: int) -> bool:
+        """Whether a sequential reader has yet to reach `offset`."""
+        return any(stream.window and not stream.is_left and stream.frontier < offset for stream in self.streams)
 
     def expected(self, offset: int) -> float | None:
         """When a reader in order was last seen that goes on at `offset`; None: no reader is expected there."""

@@ -16,6 +16,7 @@ from functools import partial
 from collective.catalog.models import Node, VersionReference
 from collective.core.buffers import fresh_buffer
 from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.idle_timer import IdleTimer
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
@@ -32,6 +33,8 @@ from collective.mount.settings import MountSettings
 
 RIGHT_SECONDS = 1.0  # many files are opened in that time
 RIGHT_OF_OPEN_SECONDS = 60.0
+IDLE_SECONDS = 300.0  # without a read: then the cache shrinks
+BLOCKS_KEPT_BEHIND = 4  # for requests that arrive out of order
 EDGE_BYTES = 4 * MIB  # no chunk but the last is shorter
 
 
@@ -54,6 +57,7 @@ class ContentReader:
         self._played_at = float("-inf")  # when a large file was last read in order
         self._fetches = Fetches(self._cache, settings, observer, self._tasks)
         self._retries = Retries(settings.away_seconds, observer, self._fetches.shut)
+        self._idle = IdleTimer(IDLE_SECONDS, self._shrink)
 
     async def __aenter__(self) -> ContentReader:
         return self
@@ -195,6 +199,7 @@ class ContentReader:
         if read_bytes := content.readahead.proven_bytes:  # programs that look through a folder do the same with each
             self._beginning_bytes = MOST_SHORT_BYTES if read_bytes > SEGMENT_BYTES else SEGMENT_BYTES
         self._contents.release(content)
+        self._idle.touch()
         if not content.users and read_bytes < PLAYED_BYTES:  # else a scan reserves every slot, and films get none
             size = content.block_bytes
             for stream in content.readahead.streams:
@@ -232,6 +237,7 @@ class ContentReader:
                 stream.window = min(stream.window, self._shares.window(stream, now))
             if content.size_bytes >= PLAYED_BYTES and stream.proven >= MIB:  # scanners read less
                 self._played_at = now
+        self._idle.touch()
         self.statistics.reads += 1
         self.statistics.read_bytes += length
         end = offset + length
@@ -246,6 +252,13 @@ class ContentReader:
             return found
         assemble = partial(self._assemble, content, source, stream, offset, end)
         return await self._retries.read(content, stream, assemble, is_needed, direct=direct)
+
+    def _shrink(self) -> None:
+        """Free the cache's memory. A paused player keeps its read-ahead."""
+        self._cache.shrink(self._contents.in_use)
+        self._short.clear()
+        for content in self._contents.idle.values():
+            content.readahead.reschedule()
 
     # ------------------------------------------------------------------ a read
 
@@ -312,6 +325,9 @@ class ContentReader:
         slot.unread_since = None if slot.passed else readahead.expected(end)
         if start == base and (before := self._cache.peek((content.key, index - 1))) is not None:
             before.passed = readahead.passed(base - content.block_bytes, base)
+            # Drop-behind: it would fill the cache with what the kernel has cached too.
+            if content.size_bytes > self._settings.cache_size_bytes and not readahead.has_reader_before(base):
+                self._cache.drop_passed((content.key, index - BLOCKS_KEPT_BEHIND - 1))
         return slot.view[start - base : end - base]
 
     # ------------------------------------------------------------------ sources

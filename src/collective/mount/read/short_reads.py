@@ -96,6 +96,11 @@ class ShortReadCache:
             is_here = self._keep(content, block, arriving)
         return block.buffer[start - block.start : end - block.start] if is_here else None
 
+    def clear(self) -> None:
+        """Free the memory of all blocks."""
+        self._kept.clear()
+        self._unused.clear()
+
     def _begin(
         self, content: Content, source: Source, start: int, end: int
     ) -> tuple[_Block, asyncio.Future[bool]] | None:

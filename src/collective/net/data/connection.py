@@ -369,10 +369,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._side.observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._queue.backlog_bytes)
             self.abort(Unreachable(f"{self._who()} does not take or send bytes any more"))
             return
-        idle = self._outgoing.is_idle and self._incoming.is_idle
-        if idle:
-            self._side.memory.rest()
-        if idle and silent_seconds > limits.idle_seconds:
+        if self._outgoing.is_idle and self._incoming.is_idle and silent_seconds > limits.idle_seconds:
             self.refuse(Unreachable("closed after a long time without calls"))
             return
         self._restart_timer(min(limits.stall_seconds, limits.idle_seconds) / 4, self._check)

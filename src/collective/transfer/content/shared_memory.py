@@ -23,6 +23,7 @@ from typing import Generic, TypeVar
 
 from collective.core.buffers import fresh_buffer
 from collective.core.errors import NotFound, Refused
+from collective.core.idle_timer import IdleTimer
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import MIB
 from collective.core.system_calls import memfd_create
@@ -46,7 +47,7 @@ class _Pool(Generic[T]):
         self._dispose = dispose
         self._gate = asyncio.Semaphore(AT_ONCE)
         self._spare: list[T] = []
-        self._idle: asyncio.TimerHandle | None = None
+        self._idle = IdleTimer(IDLE_SECONDS, self.clear)
 
     @asynccontextmanager
     async def lend(self) -> AsyncIterator[T]:
@@ -56,9 +57,7 @@ class _Pool(Generic[T]):
                 yield piece
             finally:
                 self._spare.append(piece)
-                if self._idle is not None:
-                    self._idle.cancel()
-                self._idle = asyncio.get_running_loop().call_later(IDLE_SECONDS, self.clear)
+                self._idle.touch()
 
     def clear(self) -> None:
         while self._spare:

@@ -228,7 +228,6 @@ class BatchingTicketProvider(RpcTicketProvider):
 
     def __init__(self, coordinators: PeerCalls) -> None:
         super().__init__(coordinators)
-        self._memory = BufferPool(0)  # months may pass until the next repair
         self._gathering: dict[tuple[str, bytes], _Batch] = {}  # by member and DataStore
 
     async def open(
