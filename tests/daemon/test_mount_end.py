@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import subprocess
 import sys
 from contextlib import AsyncExitStack, nullcontext
 from pathlib import Path
@@ -10,7 +12,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from collective.daemon.mount import process
+from collective.daemon.mount import mounting, process
 
 
 async def test_a_connection_that_fails_to_close_is_not_opened_again(
@@ -35,3 +37,12 @@ async def test_a_connection_that_fails_to_close_is_not_opened_again(
         async with AsyncExitStack() as stack:
             await process._serve(parts, tmp_path / "record", stack, lambda: None)
     assert raised.group_contains(RuntimeError, match="cannot be closed")
+
+
+def test_umount_awaits_the_process_on_a_kernel_without_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before Linux 5.3, as on many NAS."""
+    monkeypatch.setattr("collective.core.system_calls._LIBC.syscall", lambda *_: -1)
+    monkeypatch.delattr("os.pidfd_open", raising=False)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        mounting._end_process(child.pid, waits=False)
+        assert child.poll() == -signal.SIGTERM

@@ -1,11 +1,14 @@
 """What the kernel says of a process: its name, when it began, and whether it is suspended.
 
-Source: proc(5), /proc/pid/stat, fields 3 and 22, and /proc/pid/comm.
+Source: proc(5), /proc/pid/stat, fields 3, 20 and 22, and /proc/pid/comm.
 """
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+
+POLL_SECONDS = 0.005
 
 
 def process_start(pid: int) -> int:
@@ -15,6 +18,16 @@ def process_start(pid: int) -> int:
     """
     fields = _stat_fields(pid)
     return int(fields[19]) if fields and fields[0] not in "ZX" else -1
+
+
+def ends_within(pid: int, seconds: float) -> bool:
+    """Wait until all its threads have exited; whether they have. It polls, since pidfd_open(2) needs Linux 5.3."""
+    deadline = time.monotonic() + seconds
+    while (fields := _stat_fields(pid)) and (fields[0] not in "ZX" or int(fields[17]) > 1):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
 
 
 def is_suspended(pid: int) -> bool:

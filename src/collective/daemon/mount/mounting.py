@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 from collections.abc import Iterable
@@ -14,8 +13,7 @@ from pathlib import Path
 from shlex import quote
 
 from collective.core.errors import Misconfigured, NotFound, Unreachable
-from collective.core.processes import continue_line, is_suspended, process_start
-from collective.core.system_calls import pidfd_open
+from collective.core.processes import continue_line, ends_within, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.log_files import ERROR_MARK, open_log_file
 from collective.daemon.runtime import PROGRAM
@@ -120,14 +118,7 @@ def _check_continued(pids: Iterable[int], directory: Path) -> None:
 
 def _end_process(pid: int, *, waits: bool) -> None:
     """Return when a mount's process has ended, which it does by itself when it was just unmounted (`waits`)."""
-    with suppress(ProcessLookupError):
-        process = pidfd_open(pid)
-        try:
-            ended = select.poll()
-            ended.register(process, select.POLLIN)
-            if waits and ended.poll(UNMOUNT_SECONDS * 1000):
-                return
+    if not (waits and ends_within(pid, UNMOUNT_SECONDS)):
+        with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-            ended.poll(UNMOUNT_SECONDS * 1000)
-        finally:
-            os.close(process)
+        ends_within(pid, UNMOUNT_SECONDS)
