@@ -50,8 +50,8 @@ def continue_line(pid: int) -> str:
 
 
 def _stat_fields(pid: int) -> list[str]:
-    """From the third on, which follows its name; none when there is no such process."""
+    """From the third on, which follows its name; none when there is no such process, or `hidepid` hides it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
         return []
