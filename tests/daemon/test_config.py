@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from collective.daemon.config import (
     load_node_config,
     save_config,
 )
-from collective.daemon.home_folder import default_home
+from collective.daemon.home_folder import HomeFolder, default_home
 
 COORDINATOR = """
 {
@@ -310,3 +311,13 @@ def test_copies_of_a_silent_home_can_be_left_where_they_are(file: Path) -> None:
     assert load_coordinator_config(file, {}).coordinator.rereplicate_after == 86_400
     file.write_text('{"coordinator": {"rereplicate_after": null}}')
     assert load_coordinator_config(file, {}).coordinator.rereplicate_after is None
+
+
+def test_a_user_without_a_home_directory_needs_only_the_home_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("HOME", "XDG_DATA_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr("pwd.getpwuid", Mock(side_effect=KeyError))
+    assert HomeFolder(Path("/srv/c")).command_line == "collective --home /srv/c"
+    with pytest.raises(Misconfigured, match="no home directory"):
+        default_home({})

@@ -76,8 +76,10 @@ def default_home(environment: Mapping[str, str] = os.environ) -> Path:
         return Path(expand_home(named))
     if os.geteuid() == 0:
         return Path("/var/lib/collective")
-    data_home = environment.get("XDG_DATA_HOME") or str(Path.home() / ".local" / "share")
-    return Path(data_home) / "collective"
+    try:
+        return Path(environment.get("XDG_DATA_HOME") or Path.home() / ".local" / "share") / "collective"
+    except RuntimeError as error:  # neither HOME nor an entry in /etc/passwd
+        raise Misconfigured("this user has no home directory", "name a folder with --home") from error
 
 
 @dataclass(frozen=True)
@@ -105,8 +107,10 @@ class HomeFolder:
     @property
     def command_line(self) -> str:
         """What a person types before each command for this home."""
-        usual = default_home({name: value for name, value in os.environ.items() if name != "COLLECTIVE_HOME"})
-        return "collective" if self.path == usual else f"collective --home {shlex.quote(str(self.path))}"
+        with contextlib.suppress(Misconfigured):
+            if self.path == default_home({**os.environ, "COLLECTIVE_HOME": ""}):
+                return "collective"
+        return f"collective --home {shlex.quote(str(self.path))}"
 
     @property
     def start_line(self) -> str:
