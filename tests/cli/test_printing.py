@@ -170,3 +170,10 @@ def test_the_reason_of_an_unsent_change_is_printed_once() -> None:
     first, last = unsent_lines(UnsentJournal(mounted=True, changes=1, listed=[change]))
     assert (first.endswith("403"), last.strip()) == (True, "renew the key")
     assert "the mount ended" in "".join(unsent_lines(UnsentJournal()))
+
+
+def test_a_command_works_with_closed_standard_streams(tmp_path: Path) -> None:
+    """As start scripts leave them."""
+    main(["--home", str(tmp_path / "home"), "federation", "init", "--domain", "media.collective", "--member", "alice"])
+    words = [sys.executable, "-m", "collective.cli.main", "--home", tmp_path / "home", "status"]
+    subprocess.run(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *words], check=True)

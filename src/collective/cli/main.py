@@ -85,6 +85,10 @@ def collective(context: click.Context, home: Path | None) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and leave the process with its exit code."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:  # closed: the next file or socket would get its descriptor, and libuv aborts
+            setattr(sys, name, os.fdopen(null := os.open(os.devnull, os.O_RDWR), mode, errors="backslashreplace"))
+            os.set_inheritable(null, True)
     if isinstance(out := sys.stdout, io.TextIOWrapper) and out is sys.__stdout__ and isinstance(out.buffer, io.FileIO):
         # with PYTHONUNBUFFERED, Python drops the rest of a write that a signal or a full disk cuts short
         sys.stdout = os.fdopen(out.fileno(), "w", buffering=1, encoding=out.encoding, errors=out.errors, closefd=False)
