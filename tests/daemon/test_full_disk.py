@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from support.clocks import ManualClock
@@ -107,3 +109,14 @@ def test_the_status_names_a_full_disk_below_the_database(
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda path: (10**12, 10**12 - free_bytes, free_bytes))
     assert [finding.severity for finding in home_disk_findings(tmp_path)] == severities
+
+
+@pytest.mark.parametrize(
+    ("number", "kinds"), [(errno.EROFS, ["home-disk-failed"]), (errno.EIO, ["home-disk-failed"]), (errno.EMFILE, [])]
+)
+def test_the_status_names_a_failed_disk_below_the_database(
+    number: int, kinds: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", Mock(side_effect=OSError(number, "")))
+        assert [finding.kind for finding in home_disk_findings(tmp_path)] == kinds

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import shutil
@@ -13,7 +14,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
-from collective.core.disk_errors import INODES_HINT
+from collective.core.disk_errors import INODES_HINT, disk_error
 from collective.core.errors import CollectiveError, names_removal
 from collective.core.layout import CHACHA20_POLY1305
 from collective.core.processes import continue_line
@@ -354,6 +355,12 @@ def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable
             f"changes wait too; if it happens often, see `dmesg`, or move {home} to a faster disk",
             "home-disk-slow",
         )
+    try:
+        (home / "lock").open("r+b").close()  # ext4 need not show in its mount flags that an error made it read-only
+    except OSError as error:
+        if error.errno in (errno.EROFS, errno.EIO):
+            failure = disk_error(error, f"the database in {home} takes no changes")
+            yield Finding("error", failure.message, failure.hint, "home-disk-failed")
     try:
         total_bytes, _, free_bytes = shutil.disk_usage(home)
         disk = os.statvfs(home)
