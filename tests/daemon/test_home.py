@@ -10,6 +10,7 @@ import subprocess
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -404,3 +405,11 @@ def test_an_unreadable_note_of_the_coordinators_address_fails_no_reader(tmp_path
     home = Home(tmp_path)
     home.listening_file.mkdir()
     assert home.listening() == []
+
+
+def test_an_ended_mounts_record_on_a_read_only_disk_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = HomeFolder(tmp_path)
+    home.mounts.mkdir()
+    (home.mounts / "17.json").write_text(json.dumps({"pid": os.getpid(), "started": 0, "directory": "/gone"}))
+    monkeypatch.setattr(Path, "unlink", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
+    assert home.read_mounts() == []

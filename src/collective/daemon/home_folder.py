@@ -275,8 +275,9 @@ class HomeFolder:
         rows, ended = self._mount_records(in_any_container=in_any_container)
         for record, directory in ended.items():
             if not _is_mounted(directory) or any(row["directory"] == directory for row in rows):
-                record.with_suffix(".lock").unlink(missing_ok=True)
-                record.unlink(missing_ok=True)
+                with contextlib.suppress(OSError):  # a read-only disk, which `status` has to report
+                    record.with_suffix(".lock").unlink(missing_ok=True)
+                    record.unlink(missing_ok=True)
         return rows
 
     def unserved_mounts(self) -> dict[str, int]:
