@@ -20,6 +20,7 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver, ready
+from collective.health import component_findings
 from collective.health.component_findings import home_disk_findings
 from collective.health.event_loop_lag import LagStatistics
 from collective.mount import MountSettings
@@ -120,3 +121,12 @@ def test_the_status_names_a_failed_disk_below_the_database(
     with monkeypatch.context() as patch:
         patch.setattr(Path, "open", Mock(side_effect=OSError(number, "")))
         assert [finding.kind for finding in home_disk_findings(tmp_path)] == kinds
+
+
+@pytest.mark.parametrize("name", ["mounts", "journal-1"])
+def test_the_status_names_journals_of_another_user(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "mounts" / "journal-1").mkdir(parents=True)
+    assert not list(component_findings.journal_findings(tmp_path / "mounts"))
+    monkeypatch.setattr("os.access", lambda path, _: path.name != name)
+    (finding,) = component_findings.journal_findings(tmp_path / "mounts")
+    assert "chown" in finding.mend

@@ -382,6 +382,17 @@ def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable
         )
 
 
+def journal_findings(mounts: Path) -> Iterable[Finding]:
+    """A journal that this user may not list looks empty, as after `sudo collective mount`."""
+    if any(os.path.isdir(path) and not os.access(path, os.R_OK) for path in (mounts, *mounts.glob("journal-*"))):
+        yield Finding(
+            "warning",
+            "a mount's journal belongs to another user: the coordinator cannot see or send changes left in it",
+            f"unmount, run sudo chown -R {os.geteuid()} {shlex.quote(str(mounts.parent))}, and mount without sudo",
+            "journal-unreadable",
+        )
+
+
 def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
     """`failure`: why the second copy of the lists of chunks is behind the database."""
     if failure is not None:
