@@ -413,3 +413,10 @@ def test_an_ended_mounts_record_on_a_read_only_disk_is_skipped(tmp_path: Path, m
     (home.mounts / "17.json").write_text(json.dumps({"pid": os.getpid(), "started": 0, "directory": "/gone"}))
     monkeypatch.setattr(Path, "unlink", Mock(side_effect=OSError(errno.EROFS, "Read-only file system")))
     assert home.read_mounts() == []
+
+
+async def test_a_corrupt_note_of_the_disk_is_named(tmp_path: Path) -> None:
+    (tmp_path / "node-01.disk").write_bytes(b"\xff" * 33)
+    with pytest.raises(Misconfigured) as refused:
+        await _open_disk(HomeFolder(tmp_path), NodeSettings("node-01", "", "", tmp_path / "disk", storage_bytes=1), KEY)
+    assert "node-01.disk" in refused.value.hint

@@ -243,7 +243,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
     """
     folder = Path(settings.storage_path)
     remembered = home.path / f"{settings.name}.disk"
-    expected = remembered.read_text().strip() if remembered.exists() else None
+    expected = remembered.read_text(errors="replace").strip() if remembered.exists() else None
     reserve = reserve_bytes(settings.storage_bytes, await asyncio.to_thread(disk_size_bytes, folder))
     if expected is None:
         await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)
