@@ -31,6 +31,7 @@ from collective.catalog import Catalog, DataStore, Inline, Reader, datastores, h
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.outbox import needless_changes
+from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.queries import joined_tree
 from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.requests import versions
@@ -204,6 +205,21 @@ def test_a_refusal_ends_with_its_file(away: Away) -> None:
     commit_path(away.alice, operation_id(), control_pb2.RemovePath(path=b"/media/hers/film"), "")
     away.federation.sync()
     assert needless_changes(away.bob.writer, away.store) == [removal.number]
+
+
+def test_a_refused_rename_outlasts_the_deletion_of_its_datastore(away: Away) -> None:
+    """Else what rsync wrote would keep its temporary name."""
+    away.put(b"/media/.new.u07Xsi", b"precious")
+    away.ask(control_pb2.MovePath(source=b"/media/.new.u07Xsi", destination=b"/media/new"))
+    commit_path(away.alice, operation_id(), control_pb2.RemovePath(path=b"/media/hers", recursive=True), "")
+    delete_datastore(away.alice.writer, b"/media")
+    assert away.deliver() == ["REFUSED", "REFUSED"]
+    away.federation.sync()
+    outbox.discard(away.bob.writer, needless_changes(away.bob.writer, away.bob.reader.store(away.store.feed_id)))
+    bring_datastore_back(away.alice.writer, b"/media")
+    outbox.retry_refused(away.bob.writer)
+    away.deliver()
+    assert away.read(b"/media/new", away.alice.reader) == b"precious"
 
 
 def test_what_was_changed_after_its_removal_stays(away: Away) -> None:

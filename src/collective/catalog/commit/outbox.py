@@ -303,10 +303,10 @@ def changed_path(tree: PathLookup, store: DataStore, operation: feed_pb2.TreeOpe
 def needless_changes(writer: FeedWriter, store: DataStore, after: int = 0) -> list[int]:
     """Refused changes that leave nothing to decide: modes, dates, names and removals of files that are gone. Reads one
     page of refused changes, past the number `after`. None while changes wait: a file that one of them removes comes
-    back if that is refused too."""
+    back if that is refused too. None in a deleted DataStore, where refused files look gone too."""
     query = f"SELECT number, shown, operation {_REFUSED_AFTER} LIMIT ?"
     before = writer.reader.counters().queue
-    if not store.readable or has_work(writer, store.feed_id):
+    if not store.readable or store.is_deleted or has_work(writer, store.feed_id):
         return []
     rows = writer.database.rows(query, store.feed_id, after, REFUSED_PER_PAGE)
     needless = [number for number, shown, raw in rows if not shown and _is_of_a_gone_file(writer, store, raw)]
