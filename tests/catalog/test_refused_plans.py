@@ -189,6 +189,33 @@ def test_a_refused_file_replaces_no_name(
     assert not story.check(*story.putting(story.file(path), *links), reason, batch_size)
 
 
+@pytest.mark.parametrize(("writer", "batch_size"), [("alice", 256), ("bob", 1), ("bob", 256)])
+def test_a_refused_overwrite_changes_no_attributes(federation: TestFederation, writer: str, batch_size: int) -> None:
+    story = Story(federation, writer)
+    tree, request = story.alice.reader.tree, story.file(PLAIN)
+    before, request.mode = tree.resolve(PLAIN), stat.S_IFREG | 0o755
+    request.xattrs.add(name=b"user.a", value=b"1")
+    changes = list(plan_path(story.writer.writer, operation_id(), request, "").changes)
+    story.restrict("quota", 150)
+    if writer == "alice":
+        story.commit(changes)
+    else:
+        outbox.enqueue(story.writer.writer, story.store, changes, now=federation.clock.wall())
+        story.send(batch_size)
+    assert (tree.resolve(PLAIN), tree.xattrs(before.ino)) == (before, {})
+
+
+def test_an_overwrite_that_loses_a_race_changes_no_attributes(federation: TestFederation) -> None:
+    """The last operation has the request's id: once that is committed, a repeated request counts as done."""
+    story = Story(federation, "alice")
+    request = story.file(PLAIN)
+    request.mode = stat.S_IFREG | 0o755
+    request.xattrs.add(name=b"user.a", value=b"1")
+    changes = list(plan_path(story.alice.writer, operation_id(), request, "").changes)
+    put(story.alice, PLAIN, b"faster")
+    assert [one.outcome for one in story.commit(changes)] == [submit_pb2.MISSED] * 3
+
+
 def test_a_name_stays_when_the_file_may_not_be_linked(federation: TestFederation) -> None:
     story = Story(federation, "bob")
     assert not story.check(*story.putting(link(PLAIN, SHARED)), "folder grant", 1)

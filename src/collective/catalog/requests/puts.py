@@ -75,10 +75,11 @@ def plan_put(
     if standing is None or kind != stat.S_IFREG or not stat.S_ISREG(standing.mode) or is_shared:
         _create(plan, parent, name, kind, request, standing)
     else:
-        _set_attributes(plan, standing, request)
         if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
             plan.set_content(standing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
+        needed = [] if _may_be_stale(plan) else [expectation_of(standing.number, request.content)]
+        _set_attributes(plan, standing, request, *needed)  # after the content, to be refused or missed with it
 
 
 def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
@@ -130,12 +131,12 @@ def _add_layout(plan: Planner, request: control_pb2.PutFile) -> None:
         plan.changes[-1].key_pages.extend(request.key_pages)
 
 
-def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile) -> None:
+def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile, *needed: feed_pb2.Expectation) -> None:
     """Mode and extended attributes, where they are not as asked."""
     if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
-        plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=request.mode))
+        plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=request.mode), expectations=needed)
     for change in _xattr_changes(plan, standing, request):
-        plan.add(set_xattr=change)
+        plan.add(set_xattr=change, expectations=needed)
 
 
 def _xattr_changes(plan: Planner, standing: Node, request: control_pb2.PutFile) -> list[feed_pb2.SetXattr]:
