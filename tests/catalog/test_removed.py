@@ -279,6 +279,30 @@ def test_a_folder_gets_its_hard_links_after_a_queued_restore_of_one_file(
     assert bob.reader.tree.resolve(folder + b"link").number == bob.reader.tree.resolve(folder + b"two.jpg").number
 
 
+@pytest.mark.parametrize("name", [b"a", b"z"])
+@pytest.mark.parametrize("whole_folder", [False, True])
+def test_a_hard_link_is_restored_while_the_removal_of_the_last_name_is_queued(
+    federation: TestFederation, alice: Catalog, name: bytes, whole_folder: bool
+) -> None:
+    bob, folder, store_id = federation.add("bob"), b"/photos/2026/summer", alice.reader.datastores()[0].feed_id
+    datastores.grant(alice.writer, b"/photos", [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE], "bob@media.collective")
+    link = folder + b"/" + name
+    last = control_pb2.PutFile(path=b"/photos/last", content=feed_pb2.Content(size_bytes=4, inline=b"both"))
+    last.xattrs.add(name=b"user.tag", value=b"red")
+    for request in (last, control_pb2.PutFile(path=link, same_file=last.path)):
+        commit_path(alice, operation_id(), request, "")
+    remove(alice, removed := folder if whole_folder else link)
+    federation.sync()
+    with bob.writer.database.change():
+        add_numbers(bob.writer, store_id, range(10**6, 10**6 + 100))
+    for change in (control_pb2.RemovePath(path=last.path), control_pb2.RestoreRemoved(path=removed)):
+        plan = plan_path(bob.writer, operation_id(), change, "")
+        outbox.enqueue(bob.writer, store_id, plan.changes, now=federation.clock.wall())
+    tree = bob.reader.tree
+    node = tree.resolve(link)
+    assert (tree.content(node), tree.xattrs(node.ino)) == (Inline(b"both"), {b"user.tag": b"red"})
+
+
 def test_nothing_to_bring_back_is_an_error_that_says_so(alice: Catalog) -> None:
     for path, error in ((b"/photos/never", NotFound), (b"/photos/2026/empty", Conflict), (b"/photos", NotFound)):
         with pytest.raises(error):

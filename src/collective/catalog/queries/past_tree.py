@@ -11,7 +11,7 @@ import builtins
 import json
 import stat
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
 from collective.catalog.permissions import path_covers
@@ -329,12 +329,13 @@ def last_attributes(reader: Reader, store: DataStore, number: int) -> feed_pb2.I
 
 def last_xattrs(reader: Reader, ino: int) -> dict[bytes, bytes]:
     """The extended attributes of an inode as they are, or those that were kept when it was removed."""
-    try:
+    with suppress(NotFound):
         return reader.tree.xattrs(ino)
-    except NotFound:
-        if (store := _store_of(reader, ino)) is None:
-            return {}
-        return {one.name: one.value for one in last_attributes(reader, store, ino & NUMBER_MASK).xattrs}
+    with suppress(NotFound):  # its removal may be queued
+        return reader.tree.committed().xattrs(ino)
+    if (store := _store_of(reader, ino)) is None:
+        return {}
+    return {one.name: one.value for one in last_attributes(reader, store, ino & NUMBER_MASK).xattrs}
 
 
 def _store_of(reader: Reader, ino: int) -> DataStore | None:

@@ -31,13 +31,13 @@ from collective.catalog.requests.planner import (
 )
 from collective.catalog.requests.second_names import (
     PAUSE_NS,
+    Kept,
     bring_names_alone,
     bring_second_names,
-    in_trash,
+    find_kept,
     removed_links,
 )
 from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
-from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
 from collective.core.spool import Spool
@@ -207,7 +207,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         yield
         going = first.change, max(removal.change for removal in removals)
         restore = _Restore(plan, going, made, copied_at=_last_intact(removals, first) if names != to_names else 0)
-        if (top := restore.find(start)) is None:
+        if (top := find_kept(plan, start)) is None:
             continue
         place = to_names if top[0].is_directory else plan.file_place(request.destination, to_names, names[-1])
         yield from restore.bring_tree(top, place)
@@ -235,10 +235,6 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     )
 
 
-_Kept = tuple[Node, feed_pb2.Content | None]
-"""An inode and its content; None: it still stands, and is linked unless it is a folder."""
-
-
 class _Restore:
     """Plans the return of what was removed between two changes, each inode as it was when it went.
 
@@ -253,17 +249,7 @@ class _Restore:
         self.brought: PackedMap[int] = PackedMap()
         self._links: defaultdict[int, list[tuple[bytes, int, int]]] = defaultdict(list)  # as rows of `gone`, by folder
 
-    def find(self, number: int) -> _Kept | None:
-        """An inode as it was removed, or as it stands; None when it is not kept, or a queued change removes it."""
-        writer, store = self._plan.writer, self._plan.store
-        if committed_mode(writer, store, number) is None:
-            return in_trash(self._plan, number)
-        try:
-            return self._plan.tree.get(located(store, number)), None
-        except NotFound:
-            return None
-
-    def bring_tree(self, top: _Kept, names: list[bytes]) -> Iterator[None]:
+    def bring_tree(self, top: Kept, names: list[bytes]) -> Iterator[None]:
         """Make what it held and nothing stands for, at a path."""
         for links in removed_links(self._plan, self._changes):
             for link, change in links:
@@ -289,7 +275,7 @@ class _Restore:
                             folders.append((kept[0], inside))
             waiting += reversed(folders)  # of two under one name the later fills the folder first
 
-    def _held(self, folder: Node) -> Iterator[tuple[bytes, _Kept | None]]:
+    def _held(self, folder: Node) -> Iterator[tuple[bytes, Kept | None]]:
         """The folders in a folder, what was removed from it (the last first), and the files that are copied."""
         store = self._plan.store
         for name, node in folder_entries((self._past if self._copied_at else self._plan.tree).list, folder.ino):
@@ -303,14 +289,14 @@ class _Restore:
             self._changes[0],
         )
         rows = sorted(rows + self._links.pop(folder.number, []), key=lambda row: (row[0], -row[2]))
-        yield from ((name, self.find(number)) for name, number, change in rows if change > self._copied_at)
+        yield from ((name, find_kept(self._plan, number)) for name, number, change in rows if change > self._copied_at)
         for name, node in folder_entries(self._intact.list, folder.ino) if self._copied_at else ():
             if not node.is_directory:
                 content = self._intact.content(node).to_content() if stat.S_ISREG(node.mode) else feed_pb2.Content()
                 yield name, (node, content)
-        yield from ((name, self.find(number)) for name, number, change in rows if change <= self._copied_at)
+        yield from ((name, find_kept(self._plan, number)) for name, number, change in rows if change <= self._copied_at)
 
-    def _bring(self, kept: _Kept, parent: int, name: bytes) -> int:
+    def _bring(self, kept: Kept, parent: int, name: bytes) -> int:
         """Make it under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
         plan, (node, content) = self._plan, kept
         if (number := plan.made.get((parent, name))) is not None:
@@ -327,7 +313,7 @@ class _Restore:
             self._made.add(number)
         return number
 
-    def _is_restored(self, kept: _Kept, standing: Node) -> bool:
+    def _is_restored(self, kept: Kept, standing: Node) -> bool:
         """Whether a file is a removed one that came back earlier, perhaps without its other names."""
         node, content = kept
         is_alike = (standing.mode, standing.mtime_ns) == (node.mode, node.mtime_ns)

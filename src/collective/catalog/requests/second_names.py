@@ -15,6 +15,7 @@ from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
+from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
 from collective.wire import feed_pb2
@@ -24,6 +25,9 @@ PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not remo
 ENTRIES_BEFORE = 16  # the removal of a name that was not a file's last is noted nowhere else: it may be the first
 RENAME_NS = 1_000_000_000  # git and mail programs rename by a link and, at once, an unlink
 _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
+
+Kept = tuple[Node, feed_pb2.Content | None]
+"""An inode and its content; None: it still stands, and is linked unless it is a folder."""
 
 
 def removed_links(plan: Planner, changes: tuple[int, int]) -> Iterator[list[tuple[feed_pb2.Unlink, int]]]:
@@ -106,10 +110,10 @@ def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: P
     """Give a file a name, if that is free. A file in the trash is restored, and added to `brought`."""
     if (parent, name) in plan.made or plan.child(parent, name) is not None:
         return
-    if number in brought or committed_mode(plan.writer, plan.store, number) is not None:
+    node, content = find_kept(plan, number) or (None, None)
+    if number in brought or (node and content is None):
         plan.link(brought.get(number) or number, parent, name)
-    elif kept := in_trash(plan, number):
-        node, content = kept
+    elif node:
         brought[number] = copy_node(plan, node, parent, name, content)
 
 
@@ -188,15 +192,22 @@ def _kept_another_name(plan: Planner, removal: feed_pb2.Unlink, *, outside: Cont
     )
     if any(folder in outside for folder in plan.writer.database.column(above, plan.store.store_number, last[0])):
         return False
-    kept = in_trash(plan, removal.inode)
+    kept = find_kept(plan, removal.inode)
     return kept is not None and not kept[0].is_directory
 
 
-def in_trash(plan: Planner, number: int) -> tuple[Node, feed_pb2.Content | None] | None:
-    """An inode as it was removed, and a file's content; None if it is not kept."""
-    query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
-    change = plan.writer.database.value(query, plan.store.store_number, number) or 0
-    return PastTree(plan.writer.reader, 0).as_removed(plan.store, number, change)
+def find_kept(plan: Planner, number: int) -> Kept | None:
+    """An inode as it stands, or as it was removed; None if it is not kept, or is a folder whose removal is queued."""
+    if committed_mode(plan.writer, plan.store, number) is None:
+        query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
+        change = plan.writer.database.value(query, plan.store.store_number, number) or 0
+        return PastTree(plan.writer.reader, 0).as_removed(plan.store, number, change)
+    try:
+        return plan.tree.get(located(plan.store, number)), None
+    except NotFound:  # a queued change removes its last name, so a link would come too late
+        committed = plan.tree.committed()
+        node = committed.get(located(plan.store, number))
+        return None if node.is_directory else (node, committed.content(node).to_content())
 
 
 def _entries_back(plan: Planner, first: int, last: int) -> Iterator[tuple[int, list[feed_pb2.TreeOperation]]]:
