@@ -421,9 +421,10 @@ async def test_a_promised_change_is_made_all_the_same(
 
     coordinator.holders[first].give_up = never
     await leased(first, 1)
-    with pytest.raises(Unreachable, match="another mount"):
+    with pytest.raises(Unreachable, match="still sending") as raised:
         async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=True):
             raise AssertionError("it was not given up")
+    assert "storage node" in raised.value.hint
     async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=False):
         assert coordinator.service.table.holder((STORE, 1), CLOCK.monotonic()) is not None
 

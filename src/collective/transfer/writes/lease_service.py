@@ -299,7 +299,8 @@ class LeaseService:
                 self._observer.warning("leases.not_given_up", directories=len(held), exact=compare_and_set)
                 if compare_and_set:
                     raise Unreachable(
-                        "another mount of this home holds the folder and does not answer", "try again in a moment"
+                        "a mount of this home is still sending its changes there",  # a silent one's leases have lapsed
+                        "its upload may wait for a storage node: check `collective status`, then try again",
                     )
                 return
             for directory in held:
