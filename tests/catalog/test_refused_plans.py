@@ -216,6 +216,19 @@ def test_an_overwrite_that_loses_a_race_changes_no_attributes(federation: TestFe
     assert [one.outcome for one in story.commit(changes)] == [submit_pb2.MISSED] * 3
 
 
+def test_the_conflict_copy_of_a_private_overwrite_is_private(federation: TestFederation) -> None:
+    story = Story(federation, "bob")
+    request = story.file(PLAIN, b"secret")
+    request.mode = stat.S_IFREG | 0o600
+    changes = list(plan_path(story.writer.writer, operation_id(), request, "").changes)
+    outbox.enqueue(story.writer.writer, story.store, changes, now=federation.clock.wall())
+    put(story.alice, PLAIN, b"faster")
+    story.send(256)
+    (copy,) = (path for path, data in state(story.alice).items() if data == b"secret")
+    assert copy != PLAIN
+    assert story.alice.reader.tree.resolve(copy).mode == request.mode
+
+
 def test_a_name_stays_when_the_file_may_not_be_linked(federation: TestFederation) -> None:
     story = Story(federation, "bob")
     assert not story.check(*story.putting(link(PLAIN, SHARED)), "folder grant", 1)

@@ -76,6 +76,9 @@ def plan_put(
         _create(plan, parent, name, kind, request, standing)
     else:
         if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
+            if request.mode and (revoked := standing.mode & ~request.mode & (stat.S_IRGRP | stat.S_IROTH)):
+                # first, so that private content is never readable, also as a conflict copy
+                plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=standing.mode & ~revoked))
             plan.set_content(standing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
         needed = [] if _may_be_stale(plan) else [expectation_of(standing.number, request.content)]
