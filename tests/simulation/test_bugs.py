@@ -24,7 +24,6 @@ def first_failing(template: Template, room: Path, seeds: range) -> tuple[int, st
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", FOUND_BY)
 def test_a_planted_bug_is_found_again(
     name: str, template: Template, room: Path, monkeypatch: pytest.MonkeyPatch

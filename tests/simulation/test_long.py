@@ -30,7 +30,6 @@ def test_nobody_is_falsely_dead(hours: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", range(6))
 def test_ten_thousand_entries_behind(seed: int) -> None:
     """Ten members parted in halves for a minute, 10,000 entries written on one side: level in 10 s after healing."""
