@@ -197,3 +197,25 @@ async def test_an_idle_cache_keeps_only_the_read_ahead_of_open_files(names, sour
         assert reader._cache.allocated_bytes == 0
         await read_mib(reader, reader.open(film.reference), range(24, 40))
         assert reader.statistics.waited == waited + 1, "read-ahead resumes at once"
+
+
+@pytest.mark.parametrize("is_idle", [False, True], ids=["drop-behind", "idle"])
+@in_virtual_time
+async def test_a_paused_reader_keeps_read_ahead_that_another_has_passed(names, sources, tmp_path, is_idle) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=38 * MIB, read_ahead_bytes=8 * MIB)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        film = open_new(reader, names, 0, 40 * MIB)
+        await read_mib(reader, film, range(8))
+        await read_mib(reader, film, range(12, 18 if is_idle else 28))
+        await asyncio.sleep(2 * IDLE_SECONDS + 1 if is_idle else 0)
+        waited = reader.statistics.waited
+        await read_mib(reader, film, range(8, 16))
+        assert reader.statistics.waited == waited
+
+
+@in_virtual_time
+async def test_an_idle_cache_frees_what_was_read_at_random_in_an_open_file(names, sources, tmp_path) -> None:
+    async with ContentReader(Sources(sources.open), MountSettings(tmp_path), SILENT) as reader:
+        await read_mib(reader, open_new(reader, names, 0, 40 * MIB), range(30, 0, -6))
+        await asyncio.sleep(2 * IDLE_SECONDS + 1)
+        assert reader._cache.allocated_bytes == 0

@@ -110,10 +110,10 @@ class SlotCache:
         if (slot := self._slots.get(key)) is not None and slot.passed and not slot.pins:
             self._evict(slot)
 
-    def shrink(self, in_use: Container[Hashable]) -> None:
-        """Free all memory but pinned slots, and those of the contents `in_use` that no reader has passed."""
+    def shrink(self, keep: Container[BlockKey]) -> None:
+        """Free all memory but pinned slots and those to `keep`."""
         for slot in list(self._slots.values()):
-            if not slot.pins and (slot.passed or slot.key[0] not in in_use):
+            if not slot.pins and slot.key not in keep:
                 self._evict(slot)
         while self._free_spare():
             pass

@@ -21,7 +21,7 @@ from collective.core.layout import SEGMENT_BYTES
 from collective.core.processes import program_name
 from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
-from collective.mount.read.cache import segment_mask
+from collective.mount.read.cache import BlockKey, segment_mask
 from collective.mount.read.queues import COPY_PROGRAMS, FetchQueue
 from collective.mount.read.read_ahead import RUN_BYTES, ReadAhead, Stream
 from collective.mount.read.shares import ACTIVE_SECONDS
@@ -76,6 +76,15 @@ class Content:
         base = index * self.block_bytes
         first = max(0, start - base) // SEGMENT_BYTES
         return segment_mask(first, -(-min(end - base, self.block_size(index)) // SEGMENT_BYTES) - first)
+
+    def blocks_ahead(self) -> set[BlockKey]:
+        """The blocks that read-ahead has scheduled for a reader. It does not fetch them a second time."""
+        return {
+            (self.key, index)
+            for stream in self.readahead.streams
+            if stream.window
+            for index in range(stream.frontier // self.block_bytes, -(-stream.scheduled // self.block_bytes))
+        }
 
     def note_reader(self, stream: Stream) -> None:
         """`thread` just read in this stream."""

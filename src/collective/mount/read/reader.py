@@ -255,7 +255,7 @@ class ContentReader:
 
     def _shrink(self) -> None:
         """Free the cache's memory. A paused player keeps its read-ahead."""
-        self._cache.shrink(self._contents.in_use)
+        self._cache.shrink({key for content in self._contents.in_use.values() for key in content.blocks_ahead()})
         self._short.clear()
         for content in self._contents.idle.values():
             content.readahead.reschedule()
@@ -327,7 +327,9 @@ class ContentReader:
             before.passed = readahead.passed(base - content.block_bytes, base)
             # Drop-behind: it would fill the cache with what the kernel has cached too.
             if content.size_bytes > self._settings.cache_size_bytes and not readahead.has_reader_before(base):
-                self._cache.drop_passed((content.key, index - BLOCKS_KEPT_BEHIND - 1))
+                behind = content.key, index - BLOCKS_KEPT_BEHIND - 1
+                if behind not in content.blocks_ahead():
+                    self._cache.drop_passed(behind)
         return slot.view[start - base : end - base]
 
     # ------------------------------------------------------------------ sources
