@@ -222,6 +222,16 @@ def test_a_refused_rename_outlasts_the_deletion_of_its_datastore(away: Away) -> 
     assert away.read(b"/media/new", away.alice.reader) == b"precious"
 
 
+def test_a_restore_links_nothing_into_a_folder_whose_removal_is_queued(away: Away) -> None:
+    commit_path(away.alice, operation_id(), control_pb2.RemovePath(path=b"/media/hers/film"), "")
+    away.federation.sync()
+    away.ask(control_pb2.RemovePath(path=b"/media/hers", recursive=True))
+    away.ask(control_pb2.RestoreRemoved(path=b"/media/hers/film"))
+    shown = sorted(tree_of(away.bob))
+    assert (set(away.deliver()), sorted(tree_of(away.alice))) == ({"APPLIED"}, shown)
+    assert away.read(b"/media/hers/film", away.alice.reader) == b"film"
+
+
 def test_what_was_changed_after_its_removal_stays(away: Away) -> None:
     """bob removed two folders while alice was away; she had written to a file in one of them."""
     for path in (b"/media/a/notes", b"/media/b/notes"):

@@ -110,6 +110,8 @@ def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: P
     """Give a file a name, if that is free. A file in the trash is restored, and added to `brought`."""
     if (parent, name) in plan.made or plan.child(parent, name) is not None:
         return
+    if committed_mode(plan.writer, plan.store, parent) is not None and find_kept(plan, parent) is None:
+        return  # the folder's removal is queued
     node, content = find_kept(plan, number) or (None, None)
     if number in brought or (node and content is None):
         plan.link(brought.get(number) or number, parent, name)
