@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
@@ -19,8 +19,14 @@ from collective.catalog.commit import outbox
 from collective.catalog.rights import revoke
 from collective.cli import enroll, members, status, versions
 from collective.core.address import FederatedAddress
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, Refused
+from collective.core.observe import SILENT
+from collective.core.sizes import MIB
 from collective.daemon.commands import save_pending
+from collective.mount.journal.directory import JournalFolder
+from collective.mount.journal.journal import Journal
+from collective.mount.journal.records import BaseRecord
+from collective.mount.journal.space import JournalSettings
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.federation import FederationService
 from collective.transfer.api.purge import PurgeService
@@ -72,7 +78,7 @@ async def test_each_written_file_is_saved_under_a_name_of_its_own(
     world.create(105, b"copy", version_id=world.hers)
     assert outbox.pending(world.bob.writer)[3].path == b"/media/folder/his/text"
     monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(Mock(reader=world.bob.reader)))
-    saved, failures = await save_pending.save_pending(Mock(), tmp_path / "saved", Mock())
+    saved, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
     assert (saved, failures.errors) == (4, [])
     top = tmp_path / "saved/media"
     assert {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()} == {
@@ -81,6 +87,63 @@ async def test_each_written_file_is_saved_under_a_name_of_its_own(
         "folder (2)": b"no folder",
         "nameless": b"bad name",
     }
+
+
+@pytest.fixture
+async def journal(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Journal]:
+    """Of a running mount of bob."""
+    side = Mock(reader=world.bob.reader, fetcher=Mock(open=AsyncMock(side_effect=Refused("no READ"))))
+    monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(side))
+    folder = JournalFolder(tmp_path, JournalSettings(reserve_bytes=0, reserve_share=0), b"boot", SILENT)
+    yield (opened := await folder.open(Path("/mnt")))
+    await opened.close()
+    folder.release()
+
+
+async def write(world: World, journal: Journal, inode: int, offset: int, data: bytes, **base: Any) -> None:
+    content = feed_pb2.Content(**base)
+    journal.append_base(BaseRecord(0, inode, world.store, content, content.size_bytes, 0, 0))
+    await journal.append_write(inode, offset, data, 0)
+
+
+async def save(tmp_path: Path) -> tuple[dict[str, bytes], list[str]]:
+    """The saved files, and the names of what failed."""
+    count, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
+    files = {path.name: path.read_bytes() for path in tmp_path.glob("saved/media/*")}
+    assert count == len(files)
+    return files, [Path(name).name for name, _ in failures.errors]
+
+
+async def test_unsent_contents_are_saved_from_the_journal(world: World, journal: Journal, tmp_path: Path) -> None:
+    world.create(100, b"temporary")
+    await write(world, journal, 100, 9 * MIB, b"x" * MIB)
+    for change in (
+        {"set_attributes": {"inode": 100, "mtime_nanoseconds": 7 * 10**9}},
+        {"rename": {"inode": 100, "to_parent": 1, "to_name": b"film"}},
+    ):
+        journal.append_operation(world.store, feed_pb2.TreeOperation(**change))
+    world.create(101, b"log", inline=b"old")
+    await write(world, journal, 101, 3, b" new", inline=b"old", size_bytes=3)
+    assert await save(tmp_path) == ({"film": bytes(9 * MIB) + b"x" * MIB, "log": b"old new"}, [])
+    assert (tmp_path / "saved/media/film").stat().st_mtime == 7
+
+
+async def test_no_older_content_stands_in_for_one_that_fails(world: World, journal: Journal, tmp_path: Path) -> None:
+    world.create(100, b"log", inline=b"old")
+    await write(world, journal, 100, 0, b"new", version_id=world.hers, size_bytes=MIB)
+    assert await save(tmp_path) == ({"log (2)": b"old"}, ["log"])
+
+
+@pytest.mark.parametrize(("size", "failed"), [(100, "journal-1"), (MIB, "film")])
+async def test_a_damaged_journal_is_reported_and_left_as_it_is(
+    world: World, journal: Journal, tmp_path: Path, size: int, failed: str
+) -> None:
+    world.create(100, b"film")
+    await write(world, journal, 100, 0, b"x" * size)
+    (segment,) = tmp_path.glob("journal-1/*.segment")
+    segment.write_bytes(damaged := segment.read_bytes().replace(b"x" * 50, b"y" * 50, 1))
+    assert (await save(tmp_path))[1] == [failed]
+    assert segment.read_bytes() == damaged
 
 
 async def test_only_its_writer_opens_a_queued_version_without_read_and_no_committed_one(world: World) -> None:

@@ -27,7 +27,7 @@ from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
-from collective.daemon.unsent_changes import UnsentJournal, count_unsent, discard_unsent, discardable, read_unsent
+from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 
@@ -117,7 +117,7 @@ def restore(address: str, seq: int, destination: str) -> None:
     "--save",
     type=NamedPath(path_type=Path),
     metavar="FOLDER",
-    help="Copy the waiting and refused files into a new folder, also those of DataStores that you cannot read.",
+    help="Copy the unsent, waiting and refused files into a new folder, also those of DataStores that you cannot read.",
 )
 @json_option
 def pending(
@@ -181,10 +181,7 @@ def pending(
 def _save(folder: Path) -> None:
     from collective.daemon.commands.save_pending import save_pending  # loads the catalogue, half a second
 
-    home = current_home()
-    if unsent := count_unsent(home.mounts):
-        note(f"left out: {format_count(unsent, 'unsent change')} of mounts")
-    saved, failures = run(save_pending(home, folder, SystemClock()))
+    saved, failures = run(save_pending(current_home(), folder, SystemClock()))
     for name, error in failures.errors:
         note(f"{shown_name(os.fsencode(name))}: {error.message}")
     failed = [name for name, _ in failures.errors]

@@ -33,10 +33,11 @@ class QueuedFiles:
         for rows in reader.database.batches(query, store.feed_id, up_to, after=(0,), size=ROWS_PER_LOOK):
             for number, raw in rows:
                 change = submit_pb2.StagedOperation.FromString(raw)
-                self._note_place(change.operation)
+                self.note_place(change.operation)
                 self._note_content(number, change)
 
-    def _note_place(self, operation: feed_pb2.TreeOperation) -> None:
+    def note_place(self, operation: feed_pb2.TreeOperation) -> None:
+        """Follow the names that a later change gives."""
         match operation.WhichOneof("change"):
             case "create" | "link" as kind:
                 change = getattr(operation, kind)

@@ -77,7 +77,7 @@ async def fetch_file(
                 return node.size_bytes
     # named after the version: what is right in it already is not fetched again
     (partial,) = _free_partial_names([target], f".part-{content.version_id.hex()[:12]}", taken)
-    with writing_to(target), _open_partial(partial) as descriptor:
+    with writing_to(target), open_partial(partial) as descriptor:
         _lock(descriptor, partial, target)
         start = await verified_bytes(source, descriptor, advance)
         os.ftruncate(descriptor, start)
@@ -139,7 +139,7 @@ def check_apart(first: Path, other: Path, taken: Container[Path]) -> None:
         return
     probe, twin = _free_partial_names([first, other], PARTIAL, taken)
     with writing_to(other):
-        with _open_partial(probe):
+        with open_partial(probe):
             is_one = os.path.lexists(twin)
         probe.unlink()
     if is_one:
@@ -182,7 +182,7 @@ def if_supported(change: Callable[[], None]) -> bool:
 def _write_inline(
     target: Path, content: bytes, node: Node, xattrs: Mapping[bytes, bytes], taken: Container[Path]
 ) -> bool:
-    with replacing(target, taken) as partial, _open_partial(partial) as descriptor:
+    with replacing(target, taken) as partial, open_partial(partial) as descriptor:
         write_all(descriptor, content)
         return _complete(descriptor, node, xattrs)
 
@@ -209,7 +209,7 @@ def replacing(target: Path, taken: Container[Path] = ()) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def _open_partial(partial: Path) -> Iterator[int]:
+def open_partial(partial: Path) -> Iterator[int]:
     descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         yield descriptor

@@ -1,40 +1,52 @@
-"""`pending --save`: copies the files of the write queue onto this machine."""
+"""`pending --save`: copies the files of the write queue and of the mounts' journals onto this machine."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 from collective.catalog import Node
+from collective.catalog.commit.adopted_queue import adopted_version
 from collective.catalog.commit.queued_files import QueuedFiles
-from collective.catalog.queries.reader import Reader
-from collective.catalog.tree.namespace import marked
+from collective.catalog.tree.namespace import NUMBER_MASK, marked
 from collective.core.address import validate_name
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Conflict, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, NotFound, Refused, Unreachable
+from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.whole_files import sync_folder
-from collective.daemon.commands.fetch_file import fetch_file, writing_to
+from collective.daemon.commands.fetch_file import fetch_file, if_supported, open_partial, replacing, writing_to
 from collective.daemon.commands.many_files import Failures
 from collective.daemon.home import Home
-from collective.daemon.library_client import open_read_side
+from collective.daemon.library_client import ReadSide, open_read_side
+from collective.mount.journal.directory import journal_path, unfinished_journals
+from collective.mount.journal.records import OperationRecord
+from collective.mount.journal.recovery import JournalSnapshot
+from collective.mount.writeback.dirty_files import DirtyFile
+from collective.mount.writeback.recovery import changed_files
+from collective.mount.writeback.uploads import FrozenBytes, UploadPacer
+from collective.transfer.version_stream import write_all
+
+JOURNAL_ATTEMPTS = 5  # a running mount may be in the middle of a record
+Save = Callable[[Path, Container[Path]], Awaitable[None]]
+"""Writes one file to a target; its partial file replaces none of the other targets."""
 
 
 async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Failures]:
-    """Write the last queued content of each file below `folder`, at its path in the library; how many, and those that
-    failed. Raises: Conflict (the folder is not empty), Misconfigured, Full."""
-    saved, failures = set[Path](), Failures()
-    async with open_read_side(home, clock) as side:
-        for queued, node, target in _targets(side.reader, folder, failures):
-            try:
-                await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, taken=saved)
-                saved.add(target)
-            except Refused:  # the fetcher blames any failure on a missing READ, which these files do not need
-                failures.add(
-                    target, Unreachable("this home did not give its content", "start its coordinator and nodes")
-                )
-            except CollectiveError as error:
-                failures.add(target, error)
+    """Write the last content of each unsent or queued file below `folder`, at its path in the library; how many, and
+    those that failed. Raises: Conflict (the folder is not empty), Misconfigured, Full, Unreachable."""
+    saved, failures, journals = set[Path](), Failures(), []
+    with ExitStack() as stack:
+        for number in unfinished_journals(home.mounts):  # before the queue, into which their changes move
+            with failures.catching(path := journal_path(home.mounts, number)):
+                journals.append(_read_journal(path, stack))
+        async with open_read_side(home, clock) as side:
+            for save, target in _targets(_files(side, journals), folder, failures):
+                with failures.catching(target):
+                    await save(target, saved)
+                    saved.add(target)
     with writing_to(folder):  # the user may discard the changes next
         for inner, _, _ in os.walk(folder):
             sync_folder(Path(inner))
@@ -42,27 +54,89 @@ async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Fai
     return len(saved), failures
 
 
-def _targets(reader: Reader, folder: Path, failures: Failures) -> Iterator[tuple[QueuedFiles, Node, Path]]:
+def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
+    for _ in range(JOURNAL_ATTEMPTS):
+        try:
+            return JournalSnapshot(path, stack)
+        except CollectiveError as error:
+            reason = error.message
+    raise Unreachable(
+        f"this journal cannot be read, so its files are missing, empty or outdated: {reason}",
+        "repeat the command while the coordinator runs, or copy the files out of the mount",
+    )
+
+
+def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes]]]:
+    """Each with the names of its path; the last written first."""
+    tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
+    queues = {store_id: QueuedFiles(side.reader, side.reader.store(store_id)) for store_id in tops}
+
+    def names(store_id: bytes, number: int) -> Sequence[bytes]:
+        return [*tops[store_id], *queues[store_id].names_of(number)] if store_id in tops else [b"nameless %d" % number]
+
+    bases = {}
+    for journal in journals:
+        for record in journal.records:
+            if isinstance(record, OperationRecord) and record.store_id in queues:
+                queues[record.store_id].note_place(record.operation)
+        for file in changed_files(journal.records):
+            bases[key := (file.store_id, file.ino & NUMBER_MASK)] = file.base
+            yield partial(_save_unsent, side, journal, file), names(*key)
+    for store_id, queued in queues.items():
+        for node in queued.files():
+            with suppress(NotFound):  # saving it reports that
+                if (key := (store_id, node.number)) in bases and bases[key] == queued.content(node):
+                    continue
+            yield partial(_save_queued, side, queued, node), names(*key)
+
+
+async def _save_queued(side: ReadSide, queued: QueuedFiles, node: Node, target: Path, taken: Container[Path]) -> None:
+    try:
+        await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, taken=taken)
+    except Refused:  # the fetcher blames any failure on a missing READ, which these files do not need
+        raise Unreachable("this home did not give its content", "start its coordinator and nodes") from None
+
+
+async def _save_unsent(
+    side: ReadSide, journal: JournalSnapshot, file: DirtyFile, target: Path, taken: Container[Path]
+) -> None:
+    unpaced = UploadPacer(lambda: True)
+    content = FrozenBytes(
+        file, journal.read_many, lambda base: side.fetcher.open(adopted_version(side.reader, base)), unpaced
+    )
+    with replacing(target, taken) as path, open_partial(path) as descriptor:
+        for offset in range(0, file.size_bytes, MAX_CHUNK_SIZE_BYTES):
+            end = min(offset + MAX_CHUNK_SIZE_BYTES, file.size_bytes)
+            if not file.has_zeros(offset, end):
+                await content.read(offset, view := memoryview(bytearray(end - offset)))
+                os.lseek(descriptor, offset, os.SEEK_SET)
+                write_all(descriptor, view)
+        os.ftruncate(descriptor, file.size_bytes)
+        if_supported(lambda: os.utime(descriptor, ns=(file.mtime_ns, file.mtime_ns)))
+        os.fsync(descriptor)
+
+
+def _targets(
+    files: Iterator[tuple[Save, Sequence[bytes]]], folder: Path, failures: Failures
+) -> Iterator[tuple[Save, Path]]:
     """Each file with a free path. All folders are made first, so that no file takes the name of one."""
     with writing_to(folder):
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
             raise Conflict(f"{folder} is not empty", "name a new folder")
-    files = []
-    for store in reader.datastores():
-        queued = QueuedFiles(reader, store)
-        for node in queued.files():
-            names = *store.path_before.split(b"/")[1:], *queued.names_of(node.number)
-            target = folder.joinpath(*map(_local_name, names))
-            with failures.catching(target), writing_to(target.parent):
-                target.parent.mkdir(parents=True, exist_ok=True)
-                files.append((queued, node, target))
-    for queued, node, wanted in files:
+    placed, given = [], set()  # an older file must not take the name of one that failed
+    for save, names in files:
+        target = folder.joinpath(*map(_local_name, names))
+        with failures.catching(target), writing_to(target.parent):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            placed.append((save, target))
+    for save, wanted in placed:
         target, number = wanted, 1
-        while os.path.lexists(target):
+        while target in given or os.path.lexists(target):
             number += 1
             target = Path(os.fsdecode(marked(bytes(wanted), b" (%d)" % number)))
-        yield queued, node, target
+        given.add(target)
+        yield save, target
 
 
 def _local_name(name: bytes) -> str:

@@ -8,7 +8,9 @@ since: the page cache loses no part of a write.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -21,6 +23,7 @@ from collective.mount.journal.records import (
     Record,
     TruncateRecord,
     WriteRecord,
+    checksum,
     decode,
     unpack_seqs,
 )
@@ -124,6 +127,35 @@ def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
             segment.write_anew()
     records = [scan.live[seq] for seq in sorted(scan.live)]
     return Recovery(records, scan.segment_of, segments, scan.last_seq + 1, number + 1)
+
+
+class JournalSnapshot:
+    """The live records of a journal, read-only, also while a process has it. Segments are only appended to, and those
+    that it deletes stay readable until `stack` closes them.
+
+    Raises: Corrupt, Unreachable; also if that process is just appending a record or deleting a segment.
+    """
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._segments = {
+            number: stack.enter_context(closing(Segment.open(number, path, os.O_RDONLY)))
+            for number, path in list_segments(folder)
+        }
+        scan = _Scan(min(self._segments, default=0))
+        for segment in self._segments.values():
+            scan.read(segment)
+        self._live = scan.live
+        self.records = [scan.live[seq] for seq in sorted(scan.live)]
+
+    async def read_many(self, parts: Sequence[tuple[int, int, memoryview]]) -> None:
+        """As `Journal.read_many`, but it blocks. Raises: Corrupt, Unreachable."""
+        for seq, skip, view in parts:
+            write = self._live[seq]
+            assert isinstance(write, WriteRecord)
+            data = self._segments[write.segment].read(write.position, write.size_bytes)
+            if write.blob_checksum and checksum(data) != write.blob_checksum:
+                raise Corrupt("its content in the mount's journal is damaged")
+            view[:] = data[skip : skip + len(view)]
 
 
 def check_whole(segments: Mapping[int, tuple[Segment, int]]) -> None:

@@ -73,10 +73,10 @@ class Segment:
         return segment
 
     @classmethod
-    def open(cls, number: int, path: Path) -> Segment:
+    def open(cls, number: int, path: Path, access: int = os.O_RDWR) -> Segment:
         """One that another process left. Raises: Corrupt, Unreachable."""
         try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            descriptor = os.open(path, access | os.O_CLOEXEC)
             head = os.pread(descriptor, SEGMENT_HEAD_BYTES, 0)
         except OSError as error:
             raise disk_failure(error, f"{path} cannot be read") from error

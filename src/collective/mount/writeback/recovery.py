@@ -17,6 +17,7 @@ from collective.mount.journal.records import (
     FillRecord,
     FlushRecord,
     OperationRecord,
+    Record,
     TruncateRecord,
     WriteRecord,
 )
@@ -36,19 +37,18 @@ def take_up(
 ) -> Sequence[OperationRecord]:
     """Queue everything live and fill the dirty table; the operations, in order. Raises: Full, Unreachable."""
     operations = [record for record in journal.recovered if isinstance(record, OperationRecord)]
-    changes: dict[int, list[WriteRecord | TruncateRecord]] = {}
-    for change in journal.recovered:
-        if isinstance(change, WriteRecord | TruncateRecord):
-            changes.setdefault(change.ino, []).append(change)
+    changes = _changes_in(journal.recovered)
     flushes = [record for record in journal.recovered if isinstance(record, FlushRecord)]
     flushes += _filled(journal, {record.seq: record for record in operations}, changes)
     merged = {flush.create_seq for flush in flushes if flush.create_seq}
     newest = {flush.ino: flush for flush in sorted(flushes, key=attrgetter("seq"))}
-    files = _restore_files(journal, newest, changes)
+    files, unneeded = _restore_files(journal.recovered, newest, changes)
+    journal.settle(unneeded)
     steps: list[tuple[int, int, Callable[[], object]]] = []
     for restored in files.values():
         dirty.add(restored)
-    _restore_times(operations, dirty, contents)
+    for restored in _restore_times(operations, files):
+        contents.renew_base(restored)
     for record in operations:
         if record.seq not in merged:
             add = partial(queue_of(record.store_id).add_operation, record.seq, record.operation)
@@ -80,18 +80,33 @@ def take_up(
     return operations
 
 
-def _restore_times(operations: Sequence[OperationRecord], dirty: DirtyTable, contents: FileFlusher) -> None:
-    """Give each file the last mtime that was set after all its records."""
+def changed_files(records: Sequence[Record]) -> list[DirtyFile]:
+    """The files with writes or truncations among a journal's live records; the last written first."""
+    files, _ = _restore_files(records, {}, _changes_in(records))
+    _restore_times([record for record in records if isinstance(record, OperationRecord)], files)
+    return sorted((file for file in files.values() if file.records), key=lambda file: -file.records[-1])
+
+
+def _changes_in(records: Sequence[Record]) -> Changes:
+    changes: dict[int, list[WriteRecord | TruncateRecord]] = {}
+    for change in records:
+        if isinstance(change, WriteRecord | TruncateRecord):
+            changes.setdefault(change.ino, []).append(change)
+    return changes
+
+
+def _restore_times(operations: Sequence[OperationRecord], files: Mapping[int, DirtyFile]) -> list[DirtyFile]:
+    """Give each file the last mtime that was set after all its records; those that got one."""
+    find = {(file.store_id, ino & NUMBER_MASK): file for ino, file in files.items()}.get
     changed: dict[int, DirtyFile] = {}
     for record in operations:
         attributes = record.operation.set_attributes
-        file = dirty.find(record.store_id, attributes.inode) if attributes.HasField("mtime_nanoseconds") else None
+        file = find((record.store_id, attributes.inode)) if attributes.HasField("mtime_nanoseconds") else None
         if file is not None and record.seq > max([file.base_seq, *file.records[-1:]]):
             file.mtime_ns = attributes.mtime_nanoseconds
             file.time_ns = max(file.time_ns, record.operation.time_nanoseconds)
             changed[file.ino] = file
-    for file in changed.values():
-        contents.renew_base(file)
+    return list(changed.values())
 
 
 def _saves_without_content(
@@ -150,11 +165,13 @@ def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes
         return None
 
 
-def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes: Changes) -> dict[int, DirtyFile]:
-    """`newest`: the last flush of each file; only that one can be unanswered."""
+def _restore_files(
+    live: Sequence[Record], newest: Mapping[int, FlushRecord], changes: Changes
+) -> tuple[dict[int, DirtyFile], list[int]]:
+    """The files, and the seqs that none needs. `newest`: the last flush of each; only that one can be unanswered."""
     bases: dict[int, BaseRecord] = {}
     unneeded: list[int] = []
-    for record in journal.recovered:
+    for record in live:
         if isinstance(record, BaseRecord):
             if (older := bases.get(record.ino)) is not None:
                 unneeded.append(older.seq)
@@ -176,8 +193,7 @@ def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes:
             unneeded.append(base.seq)
     # without a base record it was not reported yet that it was written
     unneeded += [record.seq for ino, records in changes.items() if ino not in bases for record in records]
-    journal.settle(unneeded)
-    return files
+    return files, unneeded
 
 
 def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:

@@ -98,7 +98,7 @@ class FrozenBytes:
     times at once."""
 
     def __init__(
-        self, frozen: FrozenContent, read_parts: ReadParts, open_source: OpenSource, pace: UploadPacer
+        self, frozen: FrozenContent | DirtyFile, read_parts: ReadParts, open_source: OpenSource, pace: UploadPacer
     ) -> None:
         self._frozen = frozen
         self._pace = pace
