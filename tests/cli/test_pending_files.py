@@ -23,6 +23,7 @@ from collective.core.errors import NotFound, Refused
 from collective.core.observe import SILENT
 from collective.core.sizes import MIB
 from collective.daemon.commands import save_pending
+from collective.daemon.unsent_changes import ChangeDescription, UnsentJournal
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import BaseRecord
@@ -191,6 +192,17 @@ def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str
     for name, answer in ("current_folder", Mock()), ("read_unsent", ()), ("call", reply):
         monkeypatch.setattr(versions, name, Mock(return_value=answer))
     assert CliRunner().invoke(versions.pending).output.count(ALICE) == 1
+
+
+@pytest.mark.parametrize(
+    ("reason", "words", "start"),
+    [("", "", "1 change of mounts on the way."), ("no key", "--discard --all --dry-run", "note: unsent contents stay")],
+)
+def test_pending_mentions_unsent_contents(monkeypatch: pytest.MonkeyPatch, reason: str, words: str, start: str) -> None:
+    unsent = UnsentJournal("/mnt", True, 1, listed=[ChangeDescription("write", "/media/film", ALICE, 5, reason, "")])
+    for name, answer in ("current_folder", Mock()), ("read_unsent", [unsent]), ("call", control_pb2.ListPendingReply()):
+        monkeypatch.setattr(versions, name, Mock(return_value=answer))
+    assert CliRunner().invoke(versions.pending, words).output.startswith(start)
 
 
 def test_status_says_where_the_copies_leave_out_pending_changes() -> None:

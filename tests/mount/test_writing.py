@@ -2105,6 +2105,27 @@ async def test_only_the_first_command_waits_for_a_hung_upload(home: Home, monkey
     await flush_paths(request)
 
 
+async def test_an_upload_without_progress_is_listed_as_held_up(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    mount, gate, contents = await home.mount(), asyncio.Event(), list[PlainContent]()
+    upload, clock = mount.committer.upload, mount.writing.write_back._clock
+
+    async def held(content: PlainContent) -> EncryptedContent:
+        contents.append(content)
+        await gate.wait()
+        return await upload(content)
+
+    monkeypatch.setattr(mount.committer, "upload", held)
+    await create(mount, top(mount), b"file", LOG)
+    await until(lambda: contents)
+    reasons = [mount.writing.unsent(1)[0].reason]
+    monkeypatch.setattr(clock, "monotonic", lambda now=clock.monotonic: now() + 61)
+    reasons.append(mount.writing.unsent(1)[0].reason)
+    await contents[0].read(0, memoryview(bytearray(1)))
+    reasons.append(mount.writing.unsent(1)[0].reason)
+    gate.set()
+    assert reasons == ["", "the upload makes no progress", ""]
+
+
 async def test_trash_list_waits_for_removals_but_not_for_uploads(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01)
     mount = await home.mount()

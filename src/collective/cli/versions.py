@@ -145,10 +145,16 @@ def pending(
         print_result({"retried": count}, [f"Queued {count} again; `collective pending` lists what is left."])
         return
     unsent_journals = read_unsent(home.mounts)
+    listed = [one for journal in unsent_journals for one in journal.listed]
     if every and (left := [str(number) for journal in unsent_journals for number in sorted(discardable(journal))]):
         note(
             "--all leaves unsent changes of mounts, which may still be sent;"
             f" to give them up: collective pending --discard {' '.join(left)}"
+        )
+    if discarded and any(one.change == "write" and one.reason and not one.number for one in listed):
+        note(
+            "unsent contents stay in the mount's journal, but lose their names if their `create` is discarded;"
+            " `collective pending --save FOLDER` copies them"
         )
     if discarded and not dry_run:
         count = _discard(home, numbers)
@@ -174,8 +180,8 @@ def pending(
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
-        on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
-        say("Nothing would be discarded." if discarded else f"Nothing is held up.{on_the_way}")
+        state = f"{format_count(under_way, 'change')} of mounts on the way." if under_way else "Nothing is held up."
+        say("Nothing would be discarded." if discarded else state)
 
 
 def _save(folder: Path) -> None:

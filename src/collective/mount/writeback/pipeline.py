@@ -83,7 +83,8 @@ class WriteBack:
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
-        uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author)
+        uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author, self._clock)
+        self._hung_uploads = uploads.hung
         is_committed = self._library.has_change
         self._contents = FileFlusher(
             self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, is_committed
@@ -112,9 +113,10 @@ class WriteBack:
 
     def unsent(self) -> Iterator[UnsentChange]:
         """What the library does not show yet, contents first."""
+        hung = self._hung_uploads()
         for file in self.dirty:
             if file.dirty and not self._is_removed(file):
-                failure = self._contents.waiting.get(file.ino)
+                failure = self._contents.waiting.get(file.ino) or hung.get(file.ino)
                 yield UnsentChange(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
         for store_id, queue in self._queues.items():
             for operation, failure in queue.unsent():

@@ -18,7 +18,8 @@ from collective.catalog import Inline, VersionReference
 from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.batching import Batcher
-from collective.core.errors import Corrupt, NotFound
+from collective.core.clock import Clock
+from collective.core.errors import Corrupt, NotFound, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES, SEGMENT_BYTES, Run, runs_of
 from collective.core.sizes import KIB, MIB
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
@@ -28,6 +29,7 @@ from collective.mount.writeback.dirty_files import DirtyFile, FrozenContent
 from collective.mount.writeback.extents import BASE, ZEROS, Piece
 from collective.wire import feed_pb2, submit_pb2
 
+HUNG_SECONDS = 60.0  # without progress; an upload to a silent node takes minutes to fail
 SMALL_BYTES = 256 * KIB
 UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
 """By the largest size. Each has its plain and its encrypted bytes in memory, a large one 64 MiB of them."""
@@ -161,8 +163,15 @@ class Uploads:
     """Those of one mount. Close it when the last is over."""
 
     def __init__(
-        self, journal: Journal, committer: Committer, open_source: OpenSource, pace: UploadPacer, author: Author
+        self,
+        journal: Journal,
+        committer: Committer,
+        open_source: OpenSource,
+        pace: UploadPacer,
+        author: Author,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._journal = journal
         self._committer = committer
         self._open_source = open_source
@@ -171,6 +180,12 @@ class Uploads:
         self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self.close = self._small_reads.close
+        self._progress: dict[FrozenBytes, tuple[int, float]] = {}  # ino, and when its upload began or last read
+
+    def hung(self) -> dict[int, Unreachable]:
+        """By ino, the uploads that neither advance nor fail."""
+        error = Unreachable("the upload makes no progress", "look at the nodes in `collective status`")
+        return {ino: error for ino, at in self._progress.values() if self._clock.monotonic() - at >= HUNG_SECONDS}
 
     async def operation_for(
         self, frozen: FrozenContent, *, is_stored: bool, on_read: Callable[[], None]
@@ -189,10 +204,16 @@ class Uploads:
             async def read_plain(offset: int, into: memoryview) -> None:
                 await plain.read(offset, into)
                 on_read()
+                if plain in self._progress:  # a read may outlast a failed upload
+                    self._progress[plain] = frozen.ino, self._clock.monotonic()
 
-            encrypted = await self._committer.upload(
-                PlainContent(frozen.store_id, frozen.size_bytes, read_plain, frozen.changed(), frozen.previous)
-            )
+            self._progress[plain] = frozen.ino, self._clock.monotonic()
+            try:
+                encrypted = await self._committer.upload(
+                    PlainContent(frozen.store_id, frozen.size_bytes, read_plain, frozen.changed(), frozen.previous)
+                )
+            finally:
+                del self._progress[plain]
         change = self._change(frozen, encrypted.content)
         change.layout.CopyFrom(encrypted.layout)
         change.pages.extend(encrypted.pages)
