@@ -1100,6 +1100,8 @@ def test_only_exact_copies_lose_extended_attributes(
     library.run("put", album, "/media/in")
     with monkeypatch.context() as patch:
         patch.setattr(os, "listxattr", Mock(side_effect=OSError(errno.EIO, "")))
+        library.run("put", "--exact", album, "/media/in", fails=True)
+        patch.setattr(os, "listxattr", Mock(side_effect=OSError(errno.ENOTSUP, "")))
         library.run("put", "--exact", album, "/media/in")
     assert fetched("--exact") == [True, True]
     library.run("put", "--exact", album, "/media/in")

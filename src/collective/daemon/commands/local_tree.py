@@ -29,6 +29,8 @@ from collective.wire import control_pb2
 LIBRARY = "collective"  # what mounts of the library are called
 # Local, though without a block device of their own; a mergerfs pool is judged by its branches
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
+# how file systems and file servers say that they offer no extended attributes
+NO_XATTRS = errno.ENOTSUP, errno.ENOSYS, errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 ACL_USER, ACL_GROUP_OBJ, ACL_GROUP = 2, 4, 8  # tags of the entries for a named user, the file's group, a named group
 
@@ -235,8 +237,10 @@ def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
 def _xattr_names(source: Path) -> list[str] | None:
     try:
         return os.listxattr(source)
-    except OSError:  # a file system without them
-        return None
+    except OSError as error:
+        if error.errno in NO_XATTRS:
+            return None
+        raise
 
 
 def read_small(file: Path) -> bytes:
