@@ -22,6 +22,7 @@ from collective.admission.member_keys import request_member_ca
 from collective.admission.offline_join import FORMAT, parse_form
 from collective.core.address import named_member
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
+from collective.core.file_lookup import exists
 from collective.core.sizes import format_span
 from collective.identity import (
     ComponentKind,
@@ -159,11 +160,11 @@ def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admissi
     offer.check_purpose("component")
     ensure_private_directory(directory)
     name = offer.terms.component.name
-    path = _new_key(directory, name) if (directory / f"{name}.crt").exists() else directory / f"{name}.key"
-    key = load_private_key(path) if path.exists() else generate_leaf_key()
+    path = _new_key(directory, name) if exists(directory / f"{name}.crt") else directory / f"{name}.key"
+    key = load_private_key(path) if exists(path) else generate_leaf_key()
     if not isinstance(key, EllipticCurvePrivateKey):
         raise Misconfigured(f"{path} is not the key of a machine", "choose another --home")
-    if not path.exists():
+    if not exists(path):
         save_private_key(path, key)
     return _signed(keys, offer, _machine_csr(name, key), "")
 
@@ -180,7 +181,7 @@ def _machine_csr(name: str, key: EllipticCurvePrivateKey) -> x509.CertificateSig
 
 def take_new_key(directory: Path, name: str) -> None:
     """Let the key that `request_to_enrol` made for another certificate take the place of the one before."""
-    if (made := _new_key(directory, name)).exists():
+    if exists(made := _new_key(directory, name)):
         (directory / f"{name}.crt").unlink(missing_ok=True)  # first: interrupted here, the same code works again
         made.replace(directory / f"{name}.key")
 

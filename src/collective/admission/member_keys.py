@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from collective.catalog import OwnKeys
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists
 from collective.identity import (
     ComponentKind,
     Credentials,
@@ -65,7 +66,7 @@ def request_member_ca(directory: Path, domain: str) -> x509.CertificateSigningRe
 def request_with_key(path: Path, domain: str) -> tuple[Ed25519PrivateKey, x509.CertificateSigningRequest]:
     """The key of a new member's CA, and its certificate request. The key is made unless an earlier attempt has left one
     at `path`, which may be admitted already. Raises: Misconfigured."""
-    key = load_private_key(path) if path.exists() else None
+    key = load_private_key(path) if exists(path) else None
     if key is not None and not isinstance(key, Ed25519PrivateKey):
         raise Misconfigured(f"{path} is not the key of a member CA", "choose another --home")
     made, csr = MemberAuthority.create_request(domain, key)
@@ -81,7 +82,7 @@ def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: Me
     Raises: Misconfigured when the home is furnished already.
     """
     ensure_private_directory(directory)
-    if (directory / "coord.crt").exists():
+    if exists(directory / "coord.crt"):
         raise Misconfigured(f"{directory.parent} is the home of a member already", "choose another --home")
     save_certificate(directory / FIRST_ROOT, authority.root_certificate)
     save_certificate(directory / "member-ca.crt", authority.certificate)
@@ -99,7 +100,7 @@ def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: Me
 
 def open_home_keys(directory: Path) -> HomeKeys:
     """Read them back. Raises: Misconfigured when there is no home, or a key's mode is wider than 0600."""
-    if not (directory / "coord.crt").exists():
+    if not exists(directory / "coord.crt"):
         raise Misconfigured(
             f"{directory.parent} is not the home of a member",
             "make one with `collective federation init` or `collective federation join`, or name it with --home",
@@ -107,7 +108,7 @@ def open_home_keys(directory: Path) -> HomeKeys:
     coordinator = Credentials.load(directory, "coord")
     signing_key = load_private_key(directory / "signing.key")
     wrapping_key = load_private_key(directory / "card.key")
-    root_key = load_private_key(directory / "root-ca.key") if (directory / "root-ca.key").exists() else None
+    root_key = load_private_key(directory / "root-ca.key") if exists(directory / "root-ca.key") else None
     if not isinstance(signing_key, Ed25519PrivateKey) or not isinstance(wrapping_key, X25519PrivateKey):
         raise Misconfigured(f"a key in {directory} is of another type than its name says")
     if root_key is not None and not isinstance(root_key, Ed25519PrivateKey):

@@ -28,6 +28,7 @@ from collective.admission.member_keys import furnish, open_home_keys, request_me
 from collective.catalog import Catalog
 from collective.core.address import named_member, validate_label
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
+from collective.core.file_lookup import exists
 from collective.identity import (
     MemberAuthority,
     RootAuthority,
@@ -82,7 +83,7 @@ def bundle_with_key(
     """
     domain = named_member(member, read_text_extension(load_trust_anchor(directory), OID_FEDERATION_DOMAIN))
     path = directory / f"bundle-{sha256(domain.encode()).hexdigest()[:16]}.key"  # a domain may be too long for a name
-    is_repeated = path.exists()
+    is_repeated = exists(path)
     key, csr = request_with_key(path, domain)
     asked = admission_pb2.JoinRequest(format=FORMAT, member_domain=domain, csr=csr.public_bytes(Encoding.DER))
     try:
@@ -184,7 +185,7 @@ def join_with_bundle(
     bundle = parse_form(admission_pb2.Bundle(), bundle_bytes, "bundle")
     root, ca = _certificates(bundle)
     key_path = directory / "member-ca.key"
-    if not (bundle.member_ca_key or key_path.exists()):
+    if not (bundle.member_ca_key or exists(key_path)):
         raise Refused(
             "the bundle answers the request of another home, whose key is not here",
             "use it with the --home for which `join --request` was typed",

@@ -41,6 +41,7 @@ from collective.chunks.quarantine import Quarantine
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import is_locked
+from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import Branch, branches_of, room_bytes
 from collective.core.whole_files import sync_folder, text_or_empty
@@ -282,7 +283,7 @@ class Disk:
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk in one of the 256 folders, by their names. Raises: OSError."""
         place = self._chunks / f"{folder:02x}"
-        if not place.exists():  # a pool's mover removes empty folders
+        if not exists(place):  # a pool's mover removes empty folders
             (self.directory / MARKER).stat()
             return
         for name in os.listdir(place):  # whatever else lies there is not ours

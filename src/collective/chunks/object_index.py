@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Self
 
 from collective.chunks.backend import GONE
 from collective.core.errors import Full, Misconfigured
+from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 
 INDEX_FILE = "index.db"
@@ -156,7 +157,7 @@ class ObjectIndex:
 
 def has_index(directory: Path) -> bool:
     """Whether a node has taken a bucket; a start that failed leaves an empty database. Raises: Misconfigured."""
-    if not (directory / INDEX_FILE).exists():
+    if not exists(directory / INDEX_FILE):
         return False
     with closing(ObjectIndex(directory / INDEX_FILE)) as index:
         return not index.is_new

@@ -20,6 +20,7 @@ from collective.chunks.chunk_file import (
     unless_read_only,
 )
 from collective.core.backoff import Backoff
+from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES
 from collective.core.pools import paths_on_branches
 
@@ -93,9 +94,9 @@ class Quarantine:
         """
         path = Path(chunk_path(self._directory, id_, size_bytes))
         kept = self._folder / path.name
-        while kept.exists():  # set aside before and fetched again since: keep both
+        while exists(kept):  # set aside before and fetched again since: keep both
             kept = self._folder / f"{path.name}-{secrets.token_hex(4)}"
-        may_be_whole = reason == UNREADABLE or (reason == FILE_GONE and path.exists())
+        may_be_whole = reason == UNREADABLE or (reason == FILE_GONE and exists(path))
         with contextlib.suppress(FileNotFoundError), unless_read_only():
             self._folder.mkdir(mode=0o700, exist_ok=True)
             if reason not in (UNREADABLE, FILE_GONE):

@@ -29,6 +29,7 @@ from google.protobuf.message import Message
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
+from collective.core.file_lookup import exists, list_folder
 from collective.core.observe import SILENT, Field, Observer, Severity
 from collective.core.whole_files import sync_folder
 from collective.daemon.log_files import open_log_file
@@ -91,7 +92,7 @@ class AuditLog:
     _refused: dict[tuple[str, bytes], tuple[float, int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        lines = self._path.read_bytes().splitlines(keepends=True) if self._path.exists() else []
+        lines = self._path.read_bytes().splitlines(keepends=True) if exists(self._path) else []
         if lines and not lines[-1].endswith(b"\n"):  # the machine stopped in the middle of a line
             with self._path.open("r+b") as file:
                 file.truncate(sum(map(len, lines[:-1])))
@@ -354,7 +355,7 @@ class AuditedObserver(Observer):
 def read_audit(folder: Path, name: str = RECENT) -> Iterator[bytes]:
     """All lines that are kept in one log, the oldest first."""
     for path in (*_old_files(folder, name), folder / f"{name}.jsonl"):
-        if path.exists():
+        if exists(path):
             with path.open("rb") as file:
                 yield from file
 
@@ -376,7 +377,7 @@ def verify_audit(lines: Iterable[bytes]) -> tuple[int, str]:
 
 def _old_files(folder: Path, name: str) -> list[Path]:
     """Not the copies that a user keeps beside them, such as audit-2026-12-01.jsonl."""
-    numbered = (path for path in folder.glob(f"{name}-*.jsonl") if path.stem.partition("-")[2].isdecimal())
+    numbered = (path for path in list_folder(folder, f"{name}-*.jsonl") if path.stem.partition("-")[2].isdecimal())
     return sorted(numbered, key=_number)
 
 

@@ -12,6 +12,7 @@ from collective.chunks.disk import MARKER
 from collective.core.address import named_member, validate_domain
 from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists
 from collective.daemon.config import CoordinatorConfig, save_config
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
@@ -108,7 +109,7 @@ def found_by_environment(
             f"mount the disk on which the home lies; for a new one: collective federation init --domain {domain}"
             f" --member {member}",
         )
-    if Path(storage_place, MARKER).exists():
+    if exists(Path(storage_place, MARKER)):
         raise Misconfigured(
             f"there is no home at {home.path}, but {storage_place} has the storage of one",
             "mount the disk on which the home lies; for a new home give another STORAGE_PATH",

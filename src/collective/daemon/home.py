@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import shutil
+import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +18,7 @@ from collective.catalog import Catalog, FolderHeadKeeper, Reader, set_temporary_
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists, list_folder
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, sync_folder, text_or_empty
 from collective.daemon.home_folder import (
@@ -122,13 +124,13 @@ class Home(HomeFolder):
         with self.locked():
             self.check_unused(recovering=recovering)
             unfinished = Home(self.unfinished)
+            if unfinished.is_made:
+                self._roll_back()  # if it fails, its list stays for the next attempt
             try:
-                if unfinished.is_made:
-                    self._roll_back()
                 shutil.rmtree(unfinished.path, ignore_errors=True)
                 ensure_private_directory(unfinished.path)
                 ensure_private_directory(unfinished.identity)
-                for path in filter(Path.is_file, self.identity.glob("*")):
+                for path in filter(_is_file, list_folder(self.identity)):
                     replace_file(unfinished.identity / path.name, path.read_bytes(), path.stat().st_mode & 0o777)
                 yield unfinished
                 self._note_additions()
@@ -142,16 +144,17 @@ class Home(HomeFolder):
 
     def _note_additions(self) -> None:
         """List the files that `_take_over` adds to this folder, with their times of modification."""
-        files = {path.relative_to(self.unfinished): path for path in self.unfinished.rglob("*") if path.is_file()}
-        added = {str(name): path.stat().st_mtime_ns for name, path in files.items() if not (self.path / name).exists()}
+        files = {path.relative_to(self.unfinished): path for path in _tree(self.unfinished) if _is_file(path)}
+        added = {str(name): path.stat().st_mtime_ns for name, path in files.items() if not exists(self.path / name)}
         added.pop("identity/member-ca.key", None)  # a later request to join may have it admitted
         replace_file(self.unfinished / ADDITIONS, json.dumps(added).encode())
 
     def _roll_back(self) -> None:
         """Delete what an interrupted `_take_over` added, unless it has changed since: the next home would take another
         federation's root key, settings or database for its own."""
-        for name, modified_ns in json.loads(text_or_empty(self.unfinished / ADDITIONS) or "{}").items():
-            if (path := self.path / name).exists() and path.stat().st_mtime_ns == modified_ns:
+        additions = self.unfinished / ADDITIONS
+        for name, modified_ns in json.loads(additions.read_bytes() if exists(additions) else "{}").items():
+            if exists(path := self.path / name) and path.stat().st_mtime_ns == modified_ns:
                 path.unlink()
 
     def _take_over(self, unfinished: Home) -> None:
@@ -179,7 +182,7 @@ class Home(HomeFolder):
 
         storage, remembered = storage_path or self.last_storage_path(), self.path / f"{EMBEDDED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
-        return folders, lambda: not remembered.exists() or is_mounted(self, EMBEDDED_NODE, Path(storage))
+        return folders, lambda: not exists(remembered) or is_mounted(self, EMBEDDED_NODE, Path(storage))
 
     def reading(self) -> contextlib.closing[Reader]:
         """This home's catalogue, read-only, for a `with` block. Raises: Misconfigured when there is no home."""
@@ -384,11 +387,22 @@ class Home(HomeFolder):
         replace_file(self.path / "peers.json", json.dumps(document, indent=2).encode() + b"\n")
 
 
+def _is_file(path: Path) -> bool:
+    return exists(path) and stat.S_ISREG(path.stat().st_mode)
+
+
+def _tree(top: Path) -> Iterator[Path]:
+    """All below a path, then the path itself. Raises: OSError."""
+    for path in list_folder(top):
+        yield from _tree(path)
+    yield top
+
+
 def _sync_tree(top: Path) -> None:
     """File by file: `os.sync` would wait for every disk of the machine, also for one that hangs. Raises: OSError."""
-    for path in (*top.rglob("*"), top):
-        if path.is_dir():
-            sync_folder(path)
-        elif path.is_file():
+    for path in _tree(top):
+        if _is_file(path):
             with path.open("rb") as file:
                 os.fsync(file.fileno())
+        elif path.is_dir():
+            sync_folder(path)

@@ -20,6 +20,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
+from collective.core.file_lookup import exists
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
@@ -167,12 +168,12 @@ class HomeFolder:
     @property
     def is_made(self) -> bool:
         """Whether a member's home is whole here."""
-        return (self.identity / LAST_FILE).exists()
+        return exists(self.identity / LAST_FILE)
 
     @property
     def has_lost_keys(self) -> bool:
         """Whether a coordinator ran here, and its identity is gone."""
-        return not self.is_made and self.listening_file.exists() and self.database.exists()
+        return not self.is_made and exists(self.listening_file) and exists(self.database)
 
     def check_keys_not_lost(self) -> None:
         """Raises: Misconfigured. Another member's home in this folder would delete the database and the chunks."""
@@ -193,7 +194,7 @@ class HomeFolder:
                 f"{self.path} is the home of a member already",
                 f"it runs with: {self.start_line}; for one more home name another folder with --home",
             )
-        if self.client_name or (self.path / "node.json").exists():
+        if self.client_name or exists(self.path / "node.json"):
             raise Misconfigured(
                 f"{self.path} belongs to an enrolled machine, whose keys lie there", "choose another one with --home"
             )
@@ -205,7 +206,7 @@ class HomeFolder:
                 f"{self.path} belongs to the client {name}, which keeps no library of its own",
                 "this command runs where the coordinator is; ls, mkdir, mv, rm, datastore, invite and status work here",
             )
-        if (self.path / "node.json").exists():
+        if exists(self.path / "node.json"):
             raise Misconfigured(
                 f"{self.path} belongs to a storage node, which answers no commands",
                 f"ask where the coordinator is: collective status; this one runs with {self.command_line} node",
@@ -310,7 +311,7 @@ class HomeFolder:
 
     def has_left(self) -> bool:
         """Whether this home left its federation on purpose and did not come back."""
-        return (self.path / "left").exists()
+        return exists(self.path / "left")
 
 
 def _is_mounted(directory: str) -> bool:

@@ -33,6 +33,7 @@ from collective.catalog import maintenance
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.file_lookup import exists
 from collective.core.observe import SILENT
 from collective.core.tasks import end_all
 from collective.core.whole_files import replace_file
@@ -241,7 +242,7 @@ def displaced_machine(home: Home, offer: Offer) -> PeerIdentity | None:
     a client share the member CA's certificate."""
     node = load_node_config(home.path / "node.json", {}).node
     name = home.client_name if offer.terms.component.kind == ComponentKind.NODE else node.address.partition("@")[0]
-    if not (path := home.identity / f"{name}.crt").exists():
+    if not exists(path := home.identity / f"{name}.crt"):
         return None
     other = read_identity(load_certificate(path))
     return other if other.member_domain != offer.terms.inviter else None

@@ -17,6 +17,7 @@ from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import SPIN_UP_SECONDS, ElasticPool
 from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.file_lookup import exists
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file, text_or_empty
@@ -204,13 +205,13 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
     One that has had both may use either. Blocks. Raises: Misconfigured."""
     disk_note, index = home.path / f"{node}.disk", home.path / f"{node}.bucket"
     is_bucket = bool(bucket_of(place)[0])
-    if is_bucket and disk_note.exists() and not has_index(index) and not has_unused_disk(home, node):
+    if is_bucket and exists(disk_note) and not has_index(index) and not has_unused_disk(home, node):
         raise Misconfigured(
             f"{node} has its chunks in {noted_disk(home, node) or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
             f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}",
         )
-    if not is_bucket and not disk_note.exists() and has_index(index):
+    if not is_bucket and not exists(disk_note) and has_index(index):
         raise Misconfigured(
             f"{node} has its chunks in a bucket, not in {place}",
             "start with --storage-path s3://BUCKET/PREFIX as before; "
@@ -243,7 +244,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
     """
     folder = Path(settings.storage_path)
     remembered = home.path / f"{settings.name}.disk"
-    expected = remembered.read_text(errors="replace").strip() if remembered.exists() else None
+    expected = remembered.read_text(errors="replace").strip() if exists(remembered) else None
     reserve = reserve_bytes(settings.storage_bytes, await asyncio.to_thread(disk_size_bytes, folder))
     if expected is None:
         await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)

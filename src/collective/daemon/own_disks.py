@@ -11,8 +11,10 @@ from pathlib import Path
 from collective.chunks import DiskReader, is_served
 from collective.chunks.disk import BOOT_ID, MARKER
 from collective.core.address import parse_address
+from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -22,16 +24,25 @@ LIMITED = ".limited"  # beside that note, while the node limits its reads
 OWNER = "collective-home"  # on a disk: whose it is, as the hash of the member CA's key
 
 
+def _owner(folder: Path) -> str:
+    """Empty for a disk that names none. Raises: Misconfigured."""
+    note = folder / OWNER
+    try:
+        return note.read_text("ascii", "replace").strip("\0").strip() if exists(note) else ""
+    except OSError as error:
+        raise disk_error(error, f"{note} cannot be read") from error
+
+
 def note_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Note on a disk whose chunks it has, unless it says so. A full disk works without."""
-    with contextlib.suppress(OSError):
-        if not text_or_empty(folder / OWNER):
+    with contextlib.suppress(OSError, Misconfigured):
+        if not _owner(folder):
             replace_file(folder / OWNER, f"{ca_key_hash.hex()}\n".encode())
 
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
-    """A home deletes chunks that it does not know. Raises: Misconfigured, where another home's lie."""
-    if text_or_empty(folder / OWNER).strip() not in ("", ca_key_hash.hex()):
+    """A home deletes chunks that it does not know. Raises: Misconfigured, where another home's may lie."""
+    if _owner(folder) not in ("", ca_key_hash.hex()):
         raise Misconfigured(
             f"{folder} has the chunks of another home, which this one would delete after a week",
             "give each home a folder of its own with --storage-path; if this home takes the place of the other, "

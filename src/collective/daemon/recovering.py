@@ -12,6 +12,7 @@ from collective.admission.join_by_code import request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
 from collective.core.clock import Clock
 from collective.core.errors import Corrupt, Refused
+from collective.core.file_lookup import exists
 from collective.daemon.founding import Reachability, configure
 from collective.daemon.home import Home
 from collective.daemon.joining import KnownCode, place_as_endpoint
@@ -26,8 +27,8 @@ async def recover_home(home: Home, code: KnownCode, words: tuple[str, ...], reac
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.
     """
     offer, terms = code.offer, code.offer.terms.recovery
-    keeps_config = home.config_path.exists() and home.config().federation.member_domain == terms.member_domain
-    if home.config_path.exists() and not keeps_config:
+    keeps_config = exists(home.config_path) and home.config().federation.member_domain == terms.member_domain
+    if exists(home.config_path) and not keeps_config:
         home.check_keys_not_lost()  # another member's
     words_key = recovery_key(words)
     if words_key.public_key().public_bytes_raw() != terms.words_key:

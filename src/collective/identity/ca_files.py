@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.address import member_domain, named_member, validate_domain
 from collective.core.errors import Conflict, Misconfigured, Refused
+from collective.core.file_lookup import exists
 from collective.identity.authority import MemberAuthority, RootAuthority, check_member_domain
 from collective.identity.certificates import (
     OID_MEMBER_DOMAIN,
@@ -141,10 +142,10 @@ def sign_component(
     beside: list[tuple[Path, x509.Certificate]] = []
     if directory.resolve() != authority_directory.resolve():
         beside = [(directory / "member-ca.crt", authority.certificate)]
-        roots = [file for file in (FIRST_ROOT, CURRENT_ROOT) if (authority_directory / file).exists()]
+        roots = [file for file in (FIRST_ROOT, CURRENT_ROOT) if exists(authority_directory / file)]
         beside += [(directory / file, load_certificate(authority_directory / file)) for file in roots]
     for path, certificate in beside:
-        if path.exists() and load_certificate(path).public_key() != certificate.public_key():
+        if exists(path) and load_certificate(path).public_key() != certificate.public_key():
             raise Conflict(f"{path} is of another member or federation", "choose another folder with --out")
     _prepare_folder(directory, (leaf_path, key_path), RENEW_HINT)
     for path, certificate in beside:
@@ -179,7 +180,7 @@ def _label(domain: str) -> str:
 
 def _check_absent(files: Iterable[Path], hint: str = KEEP_HINT) -> None:
     for path in files:
-        if path.exists() or path.is_symlink():
+        if exists(path) or path.is_symlink():
             raise Conflict(f"{path} is there already and is not overwritten", hint)
 
 

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists
 from collective.core.whole_files import replacing_file
 from collective.identity.certificates import X509_ERRORS
 
@@ -164,7 +165,7 @@ def load_certificate(path: Path) -> x509.Certificate:
 def load_trust_anchor(directory: Path) -> x509.Certificate:
     """The newest certificate of the federation's root in an identity folder. Raises: Misconfigured."""
     current = directory / CURRENT_ROOT
-    return load_certificate(current if current.exists() else directory / FIRST_ROOT)
+    return load_certificate(current if exists(current) else directory / FIRST_ROOT)
 
 
 def _replace(path: Path, content: bytes, mode: int) -> None:

@@ -22,6 +22,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from collective.core.disk_errors import disk_error
+from collective.core.file_lookup import exists, list_folder
 from collective.core.whole_files import replace_file
 from collective.wire import feed_pb2
 
@@ -73,7 +74,8 @@ class FolderHeadKeeper:
 
     def _remove(self, name: str) -> None:
         for folder in self._folders:
-            if os.path.exists(folder / name):  # a read-only disk refuses also to remove what is not there
+            is_there = exists if folder == self._own else os.path.exists
+            if is_there(folder / name):  # a read-only disk refuses also to remove what is not there
                 (folder / name).unlink()
 
     def newest(self, feed_id: bytes) -> feed_pb2.Position | None:
@@ -86,12 +88,18 @@ class FolderHeadKeeper:
 
     def feeds(self) -> set[bytes]:
         """The feeds whose heads are kept: all that this home ever wrote, also those its database forgot."""
-        names = {path.name for folder in self._folders if folder.is_dir() for path in folder.iterdir()}
+        names = {path.name for folder in self._folders for path in list_folder(folder)}
         return {bytes.fromhex(name) for name in names if _FEED_NAME.fullmatch(name)}
 
     def recovered(self) -> bool:
-        """Whether the whole home is an old copy, heads and all, and own feeds are still unverified."""
-        return is_copy(self._own) or any((folder / RECOVERED_NAME).exists() for folder in self._folders)
+        """Whether the whole home is an old copy, heads and all, and own feeds are still unverified.
+
+        Raises: Misconfigured (that cannot be read).
+        """
+        try:
+            return is_copy(self._own) or any(exists(folder / RECOVERED_NAME) for folder in self._folders)
+        except OSError as error:
+            raise disk_error(error, f"{error.filename or self._own / NOTE_NAME} cannot be read") from error
 
     def note_recovered(self) -> None:
         """Say that the home is an old copy. Raises: Full, Misconfigured."""
@@ -141,16 +149,16 @@ def _noted(folder: Path) -> tuple[int, int] | None:
     try:
         inode, changed_ns = (folder / NOTE_NAME).read_text(encoding="ascii").split()
         return int(inode), int(changed_ns)
-    except (OSError, ValueError):
+    except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
 
 
 def mark_place(folder: Path) -> None:
     """Mark the folder where it lies now, unless it is. A disk that refuses leaves it without a mark, until the next
     time."""
-    if _noted(folder) is not None and not is_copy(folder):
-        return
     with contextlib.suppress(OSError):
+        if _noted(folder) is not None and not is_copy(folder):
+            return
         (folder / NOTE_NAME).unlink(missing_ok=True)
         (folder / MARKED_NAME).unlink(missing_ok=True)
         folder.mkdir(parents=True, mode=0o700, exist_ok=True)

@@ -1,0 +1,28 @@
+"""Look-ups that tell a missing file from one that cannot be read.
+
+`Path.glob` takes a folder that it may not list for empty, and from Python 3.12 on also one that fails.
+`os.path.exists` answers False after any error, as do `Path.exists`, `is_dir` and `is_file` from Python 3.14 on.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import os
+from pathlib import Path
+
+
+def exists(path: Path) -> bool:
+    """Follows symbolic links. Raises: OSError when that is not known."""
+    try:
+        os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
+    """The entries whose names match, in no order; none where there is no such folder. Raises: OSError."""
+    try:
+        return [folder / name for name in fnmatch.filter(os.listdir(folder), pattern)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []

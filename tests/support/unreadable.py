@@ -1,0 +1,36 @@
+"""Makes one path fail, also for root, with a `pathlib` that hides as many errors as that of Python 3.14."""
+
+from __future__ import annotations
+
+import errno
+import glob
+import io
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+
+@contextmanager
+def unreadable(path: Path, number: int = errno.EIO, *, has_status: bool = False) -> Iterator[None]:
+    """It cannot be opened or listed; `stat` fails too, unless it `has_status`."""
+
+    def call(real: Callable[..., Any], name: Any, *more: Any, **options: Any) -> Any:
+        if str(name).rstrip("/") == str(path):
+            raise OSError(number, os.strerror(number), str(path))
+        return real(name, *more, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in "listdir", "scandir", *(() if has_status else ("stat", "lstat")):
+            patch.setattr(os, name, partial(call, getattr(os, name)))
+        patch.setattr(io, "open", partial(call, io.open))
+        patch.setattr(Path, "exists", os.path.exists)
+        patch.setattr(Path, "is_dir", os.path.isdir)
+        patch.setattr(Path, "is_file", os.path.isfile)
+        patch.setattr(Path, "is_symlink", os.path.islink)
+        patch.setattr(Path, "glob", lambda self, pattern: map(Path, glob.glob(f"{self}/{pattern}")))
+        yield
