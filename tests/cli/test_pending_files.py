@@ -181,7 +181,11 @@ async def test_purge_and_delete_warn_of_queued_changes(world: World) -> None:
 
 
 def test_purge_warns_of_unsent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, answer in ("current_folder", Mock()), ("count_unsent", 2), ("call", control_pb2.PurgeMemberReply()):
+    for name, answer in (
+        ("current_folder", Mock(mounts=Path("/nonexistent"))),
+        ("count_unsent", 2),
+        ("call", control_pb2.PurgeMemberReply()),
+    ):
         monkeypatch.setattr(members, name, Mock(return_value=answer))
     assert "2 unsent changes" in CliRunner().invoke(members.purge, ["alice"]).output
 
@@ -189,7 +193,7 @@ def test_purge_warns_of_unsent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("path", ["/media/text", f"/media@{ALICE}/text", f"/media@{ALICE}"])
 def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     reply = control_pb2.ListPendingReply(changes=[{"path": path.encode(), "owner": ALICE}])
-    for name, answer in ("current_folder", Mock()), ("read_unsent", ()), ("call", reply):
+    for name, answer in ("current_folder", Mock(mounts=Path("/nonexistent"))), ("read_unsent", ()), ("call", reply):
         monkeypatch.setattr(versions, name, Mock(return_value=answer))
     assert CliRunner().invoke(versions.pending).output.count(ALICE) == 1
 

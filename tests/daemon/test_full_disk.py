@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 from support.clocks import ManualClock
+from support.unreadable import unreadable
 
 from collective.core.observe import SILENT
 from collective.daemon.event_loop_monitor import LoopWatch
@@ -24,6 +25,7 @@ from collective.health import component_findings
 from collective.health.component_findings import home_disk_findings
 from collective.health.event_loop_lag import LagStatistics
 from collective.mount import MountSettings
+from collective.mount.journal.directory import unreadable_journals
 from collective.mount.library_interface import ReadStatistics
 from collective.wire import feed_pb2
 
@@ -123,10 +125,11 @@ def test_the_status_names_a_failed_disk_below_the_database(
         assert [finding.kind for finding in home_disk_findings(tmp_path)] == kinds
 
 
-@pytest.mark.parametrize("name", ["mounts", "journal-1"])
-def test_the_status_names_journals_of_another_user(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "mounts" / "journal-1").mkdir(parents=True)
-    assert not list(component_findings.journal_findings(tmp_path / "mounts"))
-    monkeypatch.setattr("os.access", lambda path, _: path.name != name)
-    (finding,) = component_findings.journal_findings(tmp_path / "mounts")
+@pytest.mark.parametrize("name", ["mounts", "mounts/journal-1"])
+def test_the_status_names_journals_of_another_user(name: str, tmp_path: Path) -> None:
+    mounts = tmp_path / "mounts"
+    (mounts / "journal-1").mkdir(parents=True)
+    assert not list(component_findings.journal_findings(mounts, unreadable_journals(mounts)))
+    with unreadable(tmp_path / name, errno.EACCES):
+        (finding,) = component_findings.journal_findings(mounts, unreadable_journals(mounts))
     assert "chown" in finding.mend

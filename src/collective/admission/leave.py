@@ -42,6 +42,7 @@ class LeaveService:
     stop: Callable[[], None]
     unsent: Callable[[], int]
     unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
+    unreadable_notes: Callable[[], list[str]] = list  # of journals that `unsent` cannot count
 
     async def leave(self, caller: Caller, request: control_pb2.LeaveRequest) -> control_pb2.LeaveReply:
         """Say what leaving means; with `really`, leave. Raises: Unreachable while gossip does not run; nothing
@@ -95,6 +96,7 @@ class LeaveService:
             yield f"refused by {member_identity(owner)}, and in no other home: {changes}; see `collective pending`"
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"
+        yield from self.unreadable_notes()
         if holds_root(self.catalog):
             deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""
             until = f"until you return{deputy}"

@@ -12,6 +12,7 @@ from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
 from collective.daemon.unsent_changes import count_unsent
+from collective.mount.journal.directory import unreadable_notes
 from collective.wire import control_pb2, feed_pb2
 
 TAKE_OVER_SECONDS = 120.0
@@ -76,6 +77,7 @@ def purge(member: str, yes: bool) -> None:
     unsent = count_unsent(current_folder().mounts)
     request = control_pb2.PurgeMemberRequest(member=member, really=yes)
     reply = call(current_folder(), request, control_pb2.PurgeMemberReply, LARGE_CHANGE_SECONDS, need_running=True)
+    reply.means.extend(unreadable_notes(current_folder().mounts))
     if unsent:
         reply.means.append(
             f"this home's mounts have {format_count(unsent, 'unsent change')}; any in that member's DataStores cannot"

@@ -14,7 +14,7 @@ from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
 from collective.daemon.unsent_changes import read_unsent
-from collective.mount.journal.directory import unfinished_journals
+from collective.mount.journal.directory import unfinished_journals, unreadable_journals
 from collective.wire import control_pb2
 
 UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy from the mount itself"
@@ -58,7 +58,7 @@ async def flush_before_put(home: HomeFolder, owner: str, control: CoordinatorCal
 
 
 def _may_have_unsent(home: HomeFolder) -> bool:
-    return bool(home.client_name or unfinished_journals(home.mounts))
+    return bool(home.client_name or unfinished_journals(home.mounts) or unreadable_journals(home.mounts))
 
 
 @contextmanager

@@ -28,6 +28,7 @@ from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
+from collective.mount.journal.directory import unreadable_notes
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 
@@ -133,6 +134,8 @@ def pending(
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
+    for line in (unreadable := unreadable_notes(home.mounts)):
+        note(line)
     if save is not None:
         if discarded or dry_run or retry:
             raise click.UsageError("--save stands alone; look at the saved files before you discard their changes")
@@ -172,7 +175,8 @@ def pending(
         _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
     unsent = [row for journal in journals for row in _unsent_dicts(journal)]
     under_way = sum(journal.changes for journal in unsent_journals if not journal.reason)
-    print_result({"pending": [*(_change_dict(change) for change in changes), *unsent], "on_the_way": under_way})
+    result = {"pending": [*(_change_dict(change) for change in changes), *unsent], "on_the_way": under_way}
+    print_result(result | ({"incomplete": True} if unreadable else {}))
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = change.path.decode(errors="backslashreplace")
@@ -180,8 +184,9 @@ def pending(
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
-        state = f"{format_count(under_way, 'change')} of mounts on the way." if under_way else "Nothing is held up."
-        say("Nothing would be discarded." if discarded else state)
+        on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
+        verdict = "Whether anything is held up is not known." if unreadable else "Nothing is held up."
+        say("Nothing would be discarded." if discarded else verdict + on_the_way)
 
 
 def _save(folder: Path) -> None:

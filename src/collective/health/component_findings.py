@@ -382,9 +382,13 @@ def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable
         )
 
 
-def journal_findings(mounts: Path) -> Iterable[Finding]:
-    """A journal that this user may not list looks empty, as after `sudo collective mount`."""
-    if any(os.path.isdir(path) and not os.access(path, os.R_OK) for path in (mounts, *mounts.glob("journal-*"))):
+def journal_findings(mounts: Path, unreadable: Mapping[Path, OSError]) -> Iterable[Finding]:
+    """Of journals that cannot be listed: on a failing disk, or after `sudo collective mount`."""
+    for path, error in unreadable.items():
+        if not isinstance(error, PermissionError):
+            failure = disk_error(error, f"the coordinator cannot see or send changes left in {path}")
+            yield Finding("warning", failure.message, failure.hint, "journal-unreadable")
+    if any(isinstance(error, PermissionError) for error in unreadable.values()):
         yield Finding(
             "warning",
             "a mount's journal belongs to another user: the coordinator cannot see or send changes left in it",

@@ -22,6 +22,7 @@ from collective.daemon.audit_log import AuditedObserver, AuditLog
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
+from collective.mount.journal.directory import unreadable_notes
 from collective.net.calls import ADMIT, PING
 from collective.net.methods import Handler
 from collective.transfer.feeds.gossip_driver import GossipDriver
@@ -76,6 +77,7 @@ class Membership:
             stop,
             lambda: count_unsent(context.home.mounts),
             withdrawal.unconfirmed,
+            lambda: unreadable_notes(context.home.mounts),
         )
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,

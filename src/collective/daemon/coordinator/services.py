@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
+from collective.core.file_lookup import exists
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home_folder import EMBEDDED_NODE, bucket_of
@@ -19,7 +20,7 @@ from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.daemon.write_behind import HOME_WRITES
 from collective.gossip import LAN, WAN, LocalMember
-from collective.mount.journal.directory import journals_bytes, unfinished_journals
+from collective.mount.journal.directory import journals_bytes, unfinished_journals, unreadable_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
 from collective.net.data.responses import DataHandler
@@ -171,6 +172,13 @@ class WriteServices:
         await self.submit.close()
 
 
+def unsent_bases(leases: LeaseService, mounts: Path) -> set[bytes] | None:
+    """`LeaseService.bases`, and None while a journal fails. Another user's journal does not count: it stays unreadable
+    when it is empty, and would stop deletion for good."""
+    errors = unreadable_journals(mounts).values()
+    return leases.bases if all(isinstance(error, PermissionError) for error in errors) else None
+
+
 def _journal_disk(mounts: Path) -> JournalDisk:
     """The disk with the journals of a home's mounts. Raises: Unreachable (it does not answer)."""
     try:
@@ -202,7 +210,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
     leases = LeaseService(
         context.clock,
         context.observer,
-        out_before=leases_out.exists(),
+        out_before=exists(leases_out),
         mark=mark,
         space=space,
         journals=lambda: unfinished_journals(context.home.mounts),

@@ -19,7 +19,7 @@ from collective.daemon.coordinator.http_service import HttpService
 from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.membership import Membership
-from collective.daemon.coordinator.services import build_gossip, build_snapshots, build_writing
+from collective.daemon.coordinator.services import build_gossip, build_snapshots, build_writing, unsent_bases
 from collective.daemon.coordinator.storage import Storage
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.mdns import LocalDiscovery
@@ -43,6 +43,7 @@ from collective.health.finding import Finding
 from collective.health.report import StatusService
 from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
+from collective.mount.journal.directory import unreadable_journals
 from collective.net.data.responses import DataHandler
 from collective.net.methods import COORDINATOR_DATA, Handler, guarded
 from collective.net.processor import lacks_aes
@@ -91,7 +92,9 @@ class CoordinatorServices:
         self.rollback_recovery = RollbackRecovery(catalog, self.taker, coordinators)
         self.superseded_sender = SupersededSender(catalog, coordinators)
         self.writing = build_writing(context, self.gossip.life)
-        self.storage = Storage(context, self.gossip, self.snapshots.pages, lambda: self.writing.leases.bases)
+        self.storage = Storage(
+            context, self.gossip, self.snapshots.pages, lambda: unsent_bases(self.writing.leases, context.home.mounts)
+        )
         self.writing.uploads.full_for = self.storage.copies.full_for
         self.membership = Membership(context, self.taker, self.gossip, self.storage.withdrawal, self.audit, stop)
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
@@ -279,7 +282,7 @@ class CoordinatorServices:
                 *overflow_notes(context.catalog.reader, dict(self.storage.overflow.stuck)),
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
-                *journal_findings(context.home.mounts),
+                *journal_findings(context.home.mounts, unreadable_journals(context.home.mounts)),
                 *home_disk_findings(context.home.path, HOME_WRITES.delay_seconds()),
                 *self._page_backup_findings(),
             ),

@@ -20,8 +20,10 @@ import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from collective.core.disk_errors import is_shortage
 from collective.core.errors import Conflict
 from collective.core.file_locks import is_locked, try_lock
+from collective.core.file_lookup import list_folder
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
@@ -82,11 +84,40 @@ class JournalLock:
 
 
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
-    """The journals that may hold something unsent, by number: whether a process has each. Raises: Unreachable."""
-    try:
-        return {_number(path): is_locked(path / LOCK) for path in _journals(folder) if list_segments(path)}
-    except OSError as error:
+    """The journals that may hold something unsent, by number: whether a process has each. `unreadable_journals` are
+    left out, so that they do not hold up the others. Raises: Unreachable (out of descriptors or memory)."""
+    unfinished, unreadable = _scan(folder)
+    for error in filter(is_shortage, unreadable.values()):
         raise disk_failure(error, f"the journals in {folder} cannot be listed") from error
+    return unfinished
+
+
+def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
+    """The journals of which this process cannot tell whether they hold anything, or the folder itself."""
+    return _scan(folder)[1]
+
+
+def unreadable_notes(folder: Path) -> list[str]:
+    """A sentence for each of those, to go with a count of unsent changes."""
+    return [
+        f"{path} cannot be read ({error.strerror}), and may hold unsent changes of a mount; see `collective status`"
+        for path, error in unreadable_journals(folder).items()
+    ]
+
+
+def _scan(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
+    try:
+        paths = sorted(_journals(folder))
+    except OSError as error:
+        return {}, {folder: error}
+    unfinished, unreadable = {}, {}
+    for path in paths:
+        try:
+            if list_segments(path):
+                unfinished[_number(path)] = is_locked(path / LOCK)
+        except OSError as error:
+            unreadable[path] = error
+    return unfinished, unreadable
 
 
 def journal_path(folder: Path, number: int) -> Path:
@@ -95,8 +126,10 @@ def journal_path(folder: Path, number: int) -> Path:
 
 
 def journals_bytes(folder: Path) -> int:
-    """What the journals of a home take of their disk."""
-    return sum(one.st_blocks for path in _journals(folder) for one in _stat_segments(path)) * STAT_BLOCK_BYTES
+    """What the readable journals of a home take of their disk."""
+    with contextlib.suppress(OSError):
+        return sum(one.st_blocks for path in _journals(folder) for one in _stat_segments(path)) * STAT_BLOCK_BYTES
+    return 0
 
 
 def newest_record(journal: Path) -> int:
@@ -105,12 +138,16 @@ def newest_record(journal: Path) -> int:
 
 
 def _journals(folder: Path) -> list[Path]:
-    """Not the copies that a user keeps beside them, such as journal-1.bak."""
-    return [path for path in folder.glob(PREFIX + "*") if re.fullmatch(PREFIX + "[1-9][0-9]{0,2}", path.name)]
+    """Not the copies that a user keeps beside them, such as journal-1.bak. Raises: OSError."""
+    return [path for path in list_folder(folder) if re.fullmatch(PREFIX + "[1-9][0-9]{0,2}", path.name)]
 
 
 def _stat_segments(journal: Path) -> Iterator[os.stat_result]:
-    for _, path in list_segments(journal):
+    try:
+        segments = list_segments(journal)
+    except OSError:  # `unreadable_journals` reports it, and `recover` refuses it
+        return
+    for _, path in segments:
         with contextlib.suppress(FileNotFoundError):  # its process has just deleted it
             yield path.stat()
 
@@ -156,7 +193,10 @@ class JournalFolder:
 
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
-        found = sorted(_journals(self._folder), key=newest_record, reverse=True)
+        try:
+            found = sorted(_journals(self._folder), key=newest_record, reverse=True)
+        except OSError as error:
+            raise disk_failure(error, f"the journals in {self._folder} cannot be listed") from error
         own = [path for path in found if _mountpoint_of(path) == mountpoint]
         unused = range(max(map(_number, found), default=0) + 1, MOST_JOURNALS + 1)
         for number in (*map(_number, own or found), *unused):

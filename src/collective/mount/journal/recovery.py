@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from collective.core.errors import Corrupt
+from collective.core.file_lookup import exists
 from collective.core.observe import Observer
 from collective.mount.journal.records import (
     HEADER_BYTES,
@@ -27,7 +28,7 @@ from collective.mount.journal.records import (
     decode,
     unpack_seqs,
 )
-from collective.mount.journal.segments import SEGMENT_HEAD_BYTES, SYNC_FAILED, Segment, list_segments
+from collective.mount.journal.segments import SEGMENT_HEAD_BYTES, SYNC_FAILED, Segment, disk_failure, list_segments
 
 
 @dataclass
@@ -98,7 +99,10 @@ class _Scan:
 
 def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
     """Read a folder's segments and cut what does not count. Raises: Full, Unreachable."""
-    paths = list_segments(folder)
+    try:
+        paths, has_sync_failed = list_segments(folder), exists(folder / SYNC_FAILED)
+    except OSError as error:
+        raise disk_failure(error, f"the journal at {folder} cannot be listed") from error
     if not paths:
         return Recovery()
     segments: list[Segment] = []
@@ -122,7 +126,7 @@ def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
         scan = _Scan(paths[0][0])  # what was settled behind the cut counts again
         for segment in segments:
             scan.read(segment)
-    if (folder / SYNC_FAILED).exists():
+    if has_sync_failed:
         for segment in segments:
             segment.write_anew()
     records = [scan.live[seq] for seq in sorted(scan.live)]

@@ -19,6 +19,7 @@ from typing_extensions import Buffer
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
+from collective.core.file_lookup import list_folder
 from collective.mount.journal.records import CHECKSUM_BYTES, HEADER_BYTES, Header, Kind, checksum, unpack_header, verify
 
 MAGIC = b"CJOURNAL"
@@ -38,8 +39,8 @@ def disk_failure(error: OSError, what: str) -> CollectiveError:
 
 
 def list_segments(folder: Path) -> list[tuple[int, Path]]:
-    """(number, path), in order."""
-    return sorted((int(path.stem), path) for path in folder.glob("*" + SUFFIX) if path.stem.isdigit())
+    """(number, path), in order. Raises: OSError."""
+    return sorted((int(path.stem), path) for path in list_folder(folder, "*" + SUFFIX) if path.stem.isdigit())
 
 
 @dataclass(eq=False)

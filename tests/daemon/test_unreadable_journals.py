@@ -1,0 +1,83 @@
+"""A journal that cannot be read is reported, is not taken for empty, and does not hold up the others."""
+
+from __future__ import annotations
+
+import errno
+import json
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from click.testing import CliRunner
+from support.catalogs import TestFederation
+from support.unreadable import unreadable
+
+from collective.admission.leave import LeaveService
+from collective.cli import members, mount_flush, versions
+from collective.core.errors import Unreachable
+from collective.core.observe import SILENT
+from collective.daemon.coordinator.services import unsent_bases
+from collective.daemon.home_folder import HomeFolder
+from collective.health.component_findings import journal_findings
+from collective.mount.journal.directory import (
+    journals_bytes,
+    unfinished_journals,
+    unreadable_journals,
+    unreadable_notes,
+)
+from collective.mount.journal.recovery import recover
+from collective.wire import control_pb2
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> HomeFolder:
+    (tmp_path / "mounts/journal-1").mkdir(parents=True)
+    (tmp_path / "mounts/journal-1/00000001.segment").touch()
+    return HomeFolder(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["", "journal-1", "journal-1/lock"])
+def test_pending_and_purge_name_it(home: HomeFolder, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, reply in (versions, control_pb2.ListPendingReply()), (members, control_pb2.PurgeMemberReply()):
+        monkeypatch.setattr(module, "current_folder", lambda: home)
+        monkeypatch.setattr(module, "call", Mock(return_value=reply))
+    with unreadable(home.mounts / name, errno.EACCES):
+        listed = CliRunner().invoke(versions.pending)
+        assert (listed.exit_code, listed.stdout) == (0, "Whether anything is held up is not known.\n")
+        assert "cannot be read" in listed.stderr
+        assert "cannot be read" in CliRunner().invoke(members.purge, ["alice"]).output
+        assert json.loads(CliRunner().invoke(versions.pending, ["--json"]).stdout)["incomplete"]
+
+
+async def test_leave_names_it(home: HomeFolder) -> None:
+    alice, nobody = TestFederation(home.path).add("alice"), AsyncMock(return_value=set())
+    service = LeaveService(alice, Mock(), Mock(), Mock(), Mock(), int, nobody, lambda: unreadable_notes(home.mounts))
+    with unreadable(home.mounts):
+        assert "cannot be read" in str((await service.leave(Mock(), control_pb2.LeaveRequest())).means)
+
+
+async def test_a_command_waits_for_another_users_mount(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mount_flush, "ask_mounts", ask := AsyncMock())
+    with unreadable(home.mounts, errno.EACCES):
+        await mount_flush.flush_before_put(home, "", Mock(), [b"/media/film"])
+    ask.assert_awaited_once()
+
+
+@pytest.mark.parametrize(("number", "bases"), [(errno.EACCES, set()), (errno.EIO, None), (errno.ENOTCONN, None)])
+def test_the_coordinator_warns_and_goes_on(home: HomeFolder, number: int, bases: set[bytes] | None) -> None:
+    (other := home.mounts / "journal-2").mkdir()
+    with unreadable(other, number):
+        assert (unfinished_journals(home.mounts), journals_bytes(home.mounts)) == ({1: False}, 0)
+        (finding,) = journal_findings(home.mounts, unreadable_journals(home.mounts))
+        assert finding.kind == "journal-unreadable"
+        assert unsent_bases(Mock(bases=set()), home.mounts) == bases
+
+
+def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolder) -> None:
+    with unreadable(home.mounts, errno.EMFILE), pytest.raises(Unreachable, match="too many files"):
+        unfinished_journals(home.mounts)
+
+
+def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
+    with unreadable(home.mounts / "journal-1"), pytest.raises(Unreachable, match="cannot be listed"):
+        recover(home.mounts / "journal-1", b"boot", SILENT)
