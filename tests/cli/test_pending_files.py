@@ -200,11 +200,18 @@ def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str
 
 @pytest.mark.parametrize(
     ("reason", "words", "start"),
-    [("", "", "1 change of mounts on the way."), ("no key", "--discard --all --dry-run", "note: unsent contents stay")],
+    [
+        ("", "", "Nothing is held up. 1 change of mounts on the way."),
+        ("no key", "--discard --all --dry-run", "note: unsent contents stay"),
+    ],
 )
 def test_pending_mentions_unsent_contents(monkeypatch: pytest.MonkeyPatch, reason: str, words: str, start: str) -> None:
     unsent = UnsentJournal("/mnt", True, 1, listed=[ChangeDescription("write", "/media/film", ALICE, 5, reason, "")])
-    for name, answer in ("current_folder", Mock()), ("read_unsent", [unsent]), ("call", control_pb2.ListPendingReply()):
+    for name, answer in (
+        ("current_folder", Mock(mounts=Path("/nonexistent"))),
+        ("read_unsent", [unsent]),
+        ("call", control_pb2.ListPendingReply()),
+    ):
         monkeypatch.setattr(versions, name, Mock(return_value=answer))
     assert CliRunner().invoke(versions.pending, words).output.startswith(start)
 

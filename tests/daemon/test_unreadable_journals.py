@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -16,6 +17,7 @@ from collective.admission.leave import LeaveService
 from collective.cli import members, mount_flush, versions
 from collective.core.errors import Unreachable
 from collective.core.observe import SILENT
+from collective.daemon.commands import save_pending
 from collective.daemon.coordinator.services import unsent_bases
 from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import journal_findings
@@ -47,6 +49,21 @@ def test_pending_and_purge_name_it(home: HomeFolder, name: str, monkeypatch: pyt
         assert "cannot be read" in listed.stderr
         assert "cannot be read" in CliRunner().invoke(members.purge, ["alice"]).output
         assert json.loads(CliRunner().invoke(versions.pending, ["--json"]).stdout)["incomplete"]
+
+
+def test_pending_fails_on_a_failing_disk(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "current_folder", lambda: home)
+    monkeypatch.setattr(versions, "call", Mock(return_value=control_pb2.ListPendingReply()))
+    with unreadable(home.mounts, errno.EIO):
+        assert isinstance(CliRunner().invoke(versions.pending).exception, Unreachable)
+
+
+async def test_save_lists_it_as_failed(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    side = Mock(reader=TestFederation(home.path).add("alice").reader)
+    monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(side))
+    with unreadable(journal := home.mounts / "journal-1", errno.EACCES):
+        _, failures = await save_pending.save_pending(home, home.path / "saved", Mock())
+    assert [name for name, _ in failures.errors] == [str(journal)]
 
 
 async def test_leave_names_it(home: HomeFolder) -> None:

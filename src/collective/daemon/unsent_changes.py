@@ -20,6 +20,7 @@ from pathlib import Path
 
 from collective.core.errors import Unreachable
 from collective.core.file_locks import is_locked, locked_file
+from collective.core.file_lookup import exists
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
@@ -150,7 +151,7 @@ def discard_unsent(mounts: Path, numbers: Sequence[int]) -> int:
     with ExitStack() as stack:
         for request in sorted(requests):
             stack.enter_context(locked_file(request))
-        while left := [number for request, number in requests.items() if request.exists()]:
+        while left := [number for request, number in requests.items() if exists(request)]:
             if time.monotonic() >= deadline:
                 raise Unreachable(
                     f"change {left[0]} was not discarded",

@@ -21,9 +21,10 @@ from collective.daemon.commands.fetch_file import fetch_file, if_supported, open
 from collective.daemon.commands.many_files import Failures
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
-from collective.mount.journal.directory import journal_path, unfinished_journals
+from collective.mount.journal.directory import journal_path, unfinished_journals, unreadable_journals
 from collective.mount.journal.records import OperationRecord
 from collective.mount.journal.recovery import JournalSnapshot
+from collective.mount.journal.segments import disk_failure
 from collective.mount.writeback.dirty_files import DirtyFile
 from collective.mount.writeback.recovery import changed_files
 from collective.mount.writeback.uploads import FrozenBytes, UploadPacer
@@ -38,6 +39,8 @@ async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Fai
     """Write the last content of each unsent or queued file below `folder`, at its path in the library; how many, and
     those that failed. Raises: Conflict (the folder is not empty), Misconfigured, Full, Unreachable."""
     saved, failures, journals = set[Path](), Failures(), []
+    for path, error in unreadable_journals(home.mounts).items():
+        failures.add(path, disk_failure(error, "its files are missing, empty or outdated, since it cannot be listed"))
     with ExitStack() as stack:
         for number in unfinished_journals(home.mounts):  # before the queue, into which their changes move
             with failures.catching(path := journal_path(home.mounts, number)):
