@@ -98,3 +98,8 @@ def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolde
 def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
     with unreadable(home.mounts / "journal-1"), pytest.raises(Unreachable, match="cannot be listed"):
         recover(home.mounts / "journal-1", b"boot", SILENT)
+
+
+def test_status_does_without_the_records_of_mounts(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "glob", Mock(side_effect=OSError(errno.EIO, "")))  # as in Python 3.11
+    assert (home.read_mounts(), home.unserved_mounts()) == ([], {})

@@ -292,8 +292,10 @@ class HomeFolder:
 
     def _mount_records(self, *, in_any_container: bool = False) -> tuple[list[dict[str, Any]], dict[Path, str]]:
         """(of those that run, folders of the others by their records)."""
-        rows, ended = [], {}
-        for record in sorted(self.mounts.glob("*.json")):
+        rows, ended, records = [], {}, []
+        with contextlib.suppress(OSError):  # `unreadable_journals` reports it
+            records = sorted(self.mounts.glob("*.json"))
+        for record in records:
             with contextlib.suppress(OSError, ValueError, KeyError):
                 if not (text := record.read_text().strip("\0")):  # of a mount that a power cut ended
                     record.unlink()
