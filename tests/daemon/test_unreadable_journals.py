@@ -14,7 +14,7 @@ from support.catalogs import TestFederation
 from support.unreadable import unreadable
 
 from collective.admission.leave import LeaveService
-from collective.cli import members, mount_flush, versions
+from collective.cli import members, mount_flush, mounts, versions
 from collective.core.errors import Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.commands import save_pending
@@ -103,3 +103,13 @@ def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
 def test_status_does_without_the_records_of_mounts(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "glob", Mock(side_effect=OSError(errno.EIO, "")))  # as in Python 3.11
     assert (home.read_mounts(), home.unserved_mounts()) == ([], {})
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+def test_umount_names_it(home: HomeFolder, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mounts, "current_folder", lambda: home)
+    monkeypatch.setattr(mounts, "unmount", Mock(return_value=[]))
+    with unreadable(home.mounts / "journal-1", number):
+        result = CliRunner().invoke(mounts.umount, ["library"])
+    assert "may hold unsent changes" in result.stderr
+    assert isinstance(result.exception, Unreachable) == (number == errno.EIO)

@@ -15,6 +15,8 @@ from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
 from collective.mount import MountSettings, real_directory
+from collective.mount.journal.directory import unreadable_journals, unreadable_notes
+from collective.mount.journal.segments import disk_failure
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
 
@@ -155,3 +157,7 @@ def umount(directory: Path, lazy: bool) -> None:
     for journal in unsent:
         say("Not in the library yet, kept in this home until it is:", err=True)
         say_lines(unsent_lines(journal), err=True)
+    say_lines(unreadable_notes(mounts := current_folder().mounts), err=True)
+    for folder, error in unreadable_journals(mounts).items():
+        if not isinstance(error, PermissionError):  # another user's mount may be in order
+            raise disk_failure(error, f"{folder} cannot be listed")
