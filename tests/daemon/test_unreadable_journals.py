@@ -22,6 +22,8 @@ from collective.daemon.coordinator.services import unsent_bases
 from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import journal_findings
 from collective.mount.journal.directory import (
+    UNREADABLE_SECONDS,
+    JournalWatch,
     journals_bytes,
     unfinished_journals,
     unreadable_journals,
@@ -113,3 +115,14 @@ def test_umount_names_it(home: HomeFolder, number: int, monkeypatch: pytest.Monk
         result = CliRunner().invoke(mounts.umount, ["library"])
     assert "may hold unsent changes" in result.stderr
     assert isinstance(result.exception, Unreachable) == (number == errno.EIO)
+
+
+@pytest.mark.parametrize("name", ["", "journal-1", "journal-1/lock"])
+def test_a_transient_error_does_not_hide_an_orphaned_journal(home: HomeFolder, name: str) -> None:
+    watch = JournalWatch(home.mounts)
+    watch.look(0)
+    with unreadable(home.mounts / name):
+        assert [watch.look(now) for now in (1, 2, UNREADABLE_SECONDS)] == [{1: False}, {1: False}, {}]
+    assert watch.look(100) == {1: False}
+    (home.mounts / "journal-1/00000001.segment").unlink()
+    assert watch.look(101) == {}

@@ -20,7 +20,7 @@ from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.daemon.write_behind import HOME_WRITES
 from collective.gossip import LAN, WAN, LocalMember
-from collective.mount.journal.directory import journals_bytes, unfinished_journals, unreadable_journals
+from collective.mount.journal.directory import JournalWatch, journals_bytes, unreadable_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
 from collective.net.data.responses import DataHandler
@@ -207,13 +207,14 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
         return space_of(context.nodes.all(), _journal_disk(context.home.mounts), age_seconds)
 
     catalog, coordinators = context.catalog, context.coordinators
+    journals = JournalWatch(context.home.mounts)
     leases = LeaseService(
         context.clock,
         context.observer,
         out_before=exists(leases_out),
         mark=mark,
         space=space,
-        journals=lambda: unfinished_journals(context.home.mounts),
+        journals=lambda: journals.look(context.clock.monotonic()),
     )
     context.nodes.promised_bytes = lambda: leases.waiting_bytes
     outbox_sender = OutboxSender(catalog, coordinators, life)

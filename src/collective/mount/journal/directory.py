@@ -39,6 +39,7 @@ GIVE_WAY_SECONDS = 0.1  # how often a recovery process checks whether a mount as
 PREFIX = "journal-"
 LOCK, MOUNTPOINT = "lock", "mountpoint"  # files beside the segments
 STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
+UNREADABLE_SECONDS = 30.0  # then a journal that fails no longer holds up the others
 MOST_JOURNALS = 256  # mounts of one home at one time
 
 
@@ -86,10 +87,27 @@ class JournalLock:
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
     """The journals that may hold something unsent, by number: whether a process has each. `unreadable_journals` are
     left out, so that they do not hold up the others. Raises: Unreachable (out of descriptors or memory)."""
-    unfinished, unreadable = _scan(folder)
-    for error in filter(is_shortage, unreadable.values()):
-        raise disk_failure(error, f"the journals in {folder} cannot be listed") from error
-    return unfinished
+    return JournalWatch(folder).look(0.0)
+
+
+class JournalWatch:
+    """`unfinished_journals` for leases: a transient error must not free the names in an orphaned journal."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._seen: dict[int, tuple[bool, float]] = {}  # whether it was locked, and when
+
+    def look(self, now: float) -> Mapping[int, bool]:
+        """An unreadable journal keeps its last state for a while. `now` in monotonic seconds. Raises: Unreachable."""
+        unfinished, unreadable = _scan(self._folder)
+        for error in filter(is_shortage, unreadable.values()):
+            raise disk_failure(error, f"the journals in {self._folder} cannot be listed") from error
+        self._seen = {
+            number: (locked, at)
+            for number, (locked, at) in self._seen.items()
+            if now < at + UNREADABLE_SECONDS and unreadable.keys() & {self._folder, journal_path(self._folder, number)}
+        } | {number: (locked, now) for number, locked in unfinished.items()}
+        return {number: locked for number, (locked, _) in self._seen.items()}
 
 
 def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
