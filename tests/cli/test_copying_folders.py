@@ -1213,3 +1213,15 @@ def test_get_names_the_remedy_for_another_file_type(
     (back := tmp_path / "back").mkdir()
     local(back / "name")
     assert "--exact" in library.run("get", "/media/in", back, fails=True).exception.hint
+
+
+@pytest.mark.parametrize("number", [errno.E2BIG, errno.ERANGE, errno.EIO])
+def test_files_whose_attributes_cannot_be_listed_are_copied_but_not_moved(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    (source / "song").touch()
+    monkeypatch.setattr(os, "listxattr", Mock(side_effect=OSError(number, "")))
+    assert library.run("put", source, "/media/in").stderr.count("cannot be listed") == 1
+    assert library.run("ls", "/media/in").stdout.split() == ["song"]
+    assert "cannot read" in library.run("put", "--move", source, "/media/in", fails=True).stderr
+    assert (source / "song").exists()

@@ -166,9 +166,16 @@ def _present_status(file: LocalFile) -> os.stat_result:
     return status
 
 
-def describe(file: LocalFile, on_acl: Callable[[Path], None], *, exact: bool = False) -> control_pb2.PutFile:
+def describe(
+    file: LocalFile,
+    on_acl: Callable[[Path], None],
+    on_unlisted: Callable[[Path, OSError], None] | None = None,
+    *,
+    exact: bool = False,
+) -> control_pb2.PutFile:
     """Everything but a regular file's content, and POSIX ACLs: `on_acl` is called if it has one. `exact`: stored
-    extended attributes that it is known to lack are to be removed.
+    extended attributes that it is known to lack are to be removed. `on_unlisted` is called in place of a failure
+    when they cannot be listed.
 
     Raises: Misconfigured (it is gone, or may not be read), Conflict (something else than a file has taken its place).
     """
@@ -187,7 +194,7 @@ def describe(file: LocalFile, on_acl: Callable[[Path], None], *, exact: bool = F
     try:
         if stat.S_ISLNK(status.st_mode):
             put.symlink_target = os.readlink(os.fsencode(file.source))
-        elif (names := _xattr_names(file.source)) is not None:
+        elif (names := _xattr_names(file.source, on_unlisted)) is not None:
             put.removes_xattrs = exact
             put.xattrs.extend(own_xattrs(file.source) if names else ())
             if ACCESS_ACL in names:
@@ -234,13 +241,15 @@ def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
             yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
 
 
-def _xattr_names(source: Path) -> list[str] | None:
+def _xattr_names(source: Path, on_error: Callable[[Path, OSError], None] | None = None) -> list[str] | None:
     try:
         return os.listxattr(source)
     except OSError as error:
-        if error.errno in NO_XATTRS:
-            return None
-        raise
+        if error.errno not in NO_XATTRS:
+            if on_error is None:
+                raise
+            on_error(source, error)
+        return None
 
 
 def read_small(file: Path) -> bytes:

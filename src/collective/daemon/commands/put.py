@@ -108,6 +108,15 @@ class PutResult:
     left_out: LeftOut = field(default_factory=LeftOut)
     failures: Failures = field(default_factory=Failures)
     _has_noted_acl: bool = False
+    _has_noted_unlisted: bool = False
+
+    def note_unlisted(self, source: Path, error: OSError) -> None:
+        """Once: some FUSE file systems and file servers fail like this for every file."""
+        if not self._has_noted_unlisted:
+            self._has_noted_unlisted = True
+            self.notes.append(
+                f"extended attributes that cannot be listed are left out, such as those of {source}: {error.strerror}"
+            )
 
     def note_acl(self, source: Path) -> None:
         """Not in `left_out`, which counts as skipped: the file itself is stored."""
@@ -452,7 +461,8 @@ class _Put:
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
-        put = describe(file, self.result.note_acl, exact=self.options.exact)
+        on_unlisted = None if self.options.move or self.options.exact else self.result.note_unlisted
+        put = describe(file, self.result.note_acl, on_unlisted, exact=self.options.exact)
         put.breaks_link = file.path in self._split
         if not (file.has_content or put.symlink_target):
             return put
