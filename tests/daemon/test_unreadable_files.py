@@ -102,3 +102,13 @@ def test_a_folder_of_chunks_is_not_empty(tmp_path: Path) -> None:
 def test_an_audit_log_is_not_read_in_part(tmp_path: Path, name: str) -> None:
     with unreadable(tmp_path / name), pytest.raises(OSError, match=FAILS):
         list(read_audit(tmp_path))
+
+
+@pytest.mark.parametrize("content", [b"", bytes(8), b"\xff" * 8])
+def test_a_corrupt_list_of_additions_does_not_block_the_next_attempt(tmp_path: Path, content: bytes) -> None:
+    home = Home(tmp_path)
+    create(home.unfinished / "identity/coord.crt")
+    (home.unfinished / ADDITIONS).write_bytes(content)
+    with home.being_made() as unfinished:
+        create(unfinished.identity / "coord.crt")
+    assert home.is_made

@@ -26,3 +26,11 @@ def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
         return [folder / name for name in fnmatch.filter(os.listdir(folder), pattern)]
     except (FileNotFoundError, NotADirectoryError):
         return []
+
+
+def read_text(path: Path) -> str:
+    """Empty for a file that is missing, is no text, or has the zeros that a power cut leaves. Raises: OSError."""
+    try:
+        return path.read_text().strip("\0")
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return ""

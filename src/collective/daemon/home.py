@@ -18,7 +18,7 @@ from collective.catalog import Catalog, FolderHeadKeeper, Reader, set_temporary_
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
-from collective.core.file_lookup import exists, list_folder
+from collective.core.file_lookup import exists, list_folder, read_text
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, sync_folder, text_or_empty
 from collective.daemon.home_folder import (
@@ -152,8 +152,7 @@ class Home(HomeFolder):
     def _roll_back(self) -> None:
         """Delete what an interrupted `_take_over` added, unless it has changed since: the next home would take another
         federation's root key, settings or database for its own."""
-        additions = self.unfinished / ADDITIONS
-        for name, modified_ns in json.loads(additions.read_bytes() if exists(additions) else "{}").items():
+        for name, modified_ns in json.loads(read_text(self.unfinished / ADDITIONS) or "{}").items():
             if exists(path := self.path / name) and path.stat().st_mtime_ns == modified_ns:
                 path.unlink()
 
