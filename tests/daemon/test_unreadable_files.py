@@ -112,3 +112,10 @@ def test_a_corrupt_list_of_additions_does_not_block_the_next_attempt(tmp_path: P
     with home.being_made() as unfinished:
         create(unfinished.identity / "coord.crt")
     assert home.is_made
+
+
+@pytest.mark.parametrize("name", ["config.json", "config-file", "draining"])
+def test_trusted_domains_and_drains_are_not_forgotten(tmp_path: Path, name: str) -> None:
+    read = Home.draining if name == "draining" else Home.trusted_domains
+    with unreadable(create(tmp_path / name)), pytest.raises(Misconfigured, match=f"{name} cannot be read"):
+        read(Home(tmp_path))

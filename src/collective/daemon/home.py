@@ -88,10 +88,12 @@ class Home(HomeFolder):
     def _configs_with(self, *keys: bytes) -> Iterator[CoordinatorConfig]:
         """The settings of this process's `--config` file, or else of the coordinator's and then of config.json. Files
         that mention none of these keys are not worth loading, which takes a quarter of a command's start."""
-        noted = "" if self.config_file else text_or_empty(self.path / "config-file")
+        noted = ""
+        with _reading(note := self.path / "config-file"), contextlib.suppress(PermissionError):
+            noted = "" if self.config_file else read_text(note)
         for path in [Path(noted), self.config_path] if noted else [self.config_path]:
-            with contextlib.suppress(OSError):
-                if path.is_file() and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
+            with _reading(path), contextlib.suppress(PermissionError, FileNotFoundError):
+                if _is_file(path) and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
                     yield Home(self.path, path).config()
 
     def storage_path(self, named: str = "") -> str:
@@ -267,7 +269,9 @@ class Home(HomeFolder):
             raise disk_error(error, f"{self.path / 'draining'} cannot be written") from error
 
     def draining(self) -> list[str]:
-        return text_or_empty(self.path / "draining").split()
+        """Raises: Misconfigured."""
+        with _reading(path := self.path / "draining"):
+            return read_text(path).split()
 
     # ------------------------------------------------------------ listening.json
 
@@ -384,6 +388,14 @@ class Home(HomeFolder):
         """Durable: the address at which this home joined may be the only one that it knows."""
         document = {domain: [MessageToDict(endpoint) for endpoint in ends] for domain, ends in saved.items()}
         replace_file(self.path / "peers.json", json.dumps(document, indent=2).encode() + b"\n")
+
+
+@contextlib.contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise disk_error(error, f"{path} cannot be read") from error
 
 
 def _is_file(path: Path) -> bool:
