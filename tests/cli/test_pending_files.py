@@ -129,6 +129,39 @@ async def test_unsent_contents_are_saved_from_the_journal(world: World, journal:
     assert (tmp_path / "saved/media/film").stat().st_mtime == 7
 
 
+@pytest.mark.parametrize(
+    ("changes", "saved"),
+    [
+        ("mv 100 a b", {"b": b"A", "b (2)": b"B"}),
+        ("mv 99 committed b", {"a": b"A", "b (2)": b"B"}),
+        ("ln 100 c, rm 100 c, rm 101 b", {"a": b"A", "b": b"B"}),
+        ("ln 100 c, mv 101 b c", {"a": b"A", "c": b"B"}),
+        ("mv 100 a b_(2), mv 99 committed b", {"b (2)": b"A", "b (3)": b"B"}),
+    ],
+)
+async def test_a_name_goes_to_the_file_that_has_it_last(
+    world: World, journal: Journal, tmp_path: Path, changes: str, saved: dict[str, bytes]
+) -> None:
+    world.create(100, b"a", inline=b"A")
+    world.create(101, b"b", inline=b"B")
+    for verb, inode, *names in map(bytes.split, changes.encode().split(b",")):
+        place = {"inode": int(inode), "parent": 1, "name": names[0]}
+        move = {"from_parent": 1, "from_name": names[0], "to_parent": 1, "to_name": names[-1].replace(b"_", b" ")}
+        change = {b"ln": {"link": place}, b"rm": {"unlink": place}, b"mv": {"rename": {"inode": int(inode), **move}}}
+        journal.append_operation(world.store, feed_pb2.TreeOperation(**change[verb]))
+    assert await save(tmp_path) == (saved, [])
+
+
+async def test_numbering_many_saves_of_one_file_takes_linear_time(
+    world: World, journal: Journal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for inode in range(100, 110):
+        world.create(inode, b"state")
+    monkeypatch.setattr(save_pending, "marked", marked := Mock(wraps=save_pending.marked))
+    assert len((await save(tmp_path))[0]) == 10
+    assert marked.call_count == 9
+
+
 async def test_no_older_content_stands_in_for_one_that_fails(world: World, journal: Journal, tmp_path: Path) -> None:
     world.create(100, b"log", inline=b"old")
     await write(world, journal, 100, 0, b"new", version_id=world.hers, size_bytes=MIB)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import stat
+from collections import ChainMap
 from collections.abc import Iterator, Sequence
 
 from collective.catalog.commit.preconditions import content_of
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder
 from collective.catalog.queries.queued_store import ROWS_PER_LOOK
 from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.namespace import NUMBER_MASK, located
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2, submit_pb2
@@ -20,13 +22,15 @@ _FILE = leading_folder(0)._replace(mode=stat.S_IFREG | 0o600, link_count=1)
 class QueuedFiles:
     """Of one DataStore. It reads the queue `up_to` a number: not for event loops.
 
-    Removals are ignored, since the owner may refuse them. So several files can have one path.
+    Removed files count, since the owner may refuse the removal. So several files can have one path.
     """
 
     def __init__(self, reader: Reader, store: DataStore, up_to: float = math.inf) -> None:
         self._reader = reader
         self._store = store
         self._places: dict[int, tuple[int, bytes]] = {}  # by inode: its last folder and name
+        self._given: dict[int, list[tuple[int, bytes]]] = {}  # by inode: all of them
+        self._entries: dict[tuple[int, bytes], int] = {}  # by folder and name: its last inode, 0 if removed
         self._written: dict[int, tuple[int, int]] = {}  # by inode: the row with its last content, and its mtime
         self._inodes: dict[bytes, int] = {}  # by the versions that the queue brings
         query = "SELECT number, operation FROM staged WHERE +feed_id = ? AND number <= ? AND number > ? ORDER BY number"
@@ -41,12 +45,19 @@ class QueuedFiles:
         match operation.WhichOneof("change"):
             case "create" | "link" as kind:
                 change = getattr(operation, kind)
-                self._places[change.inode] = change.parent, change.name
+                self._give(change.inode, (change.parent, change.name))
+            case "unlink":
+                self._entries[operation.unlink.parent, operation.unlink.name] = 0
             case "rename":
                 rename = operation.rename
-                self._places[rename.inode] = rename.to_parent, rename.to_name
+                self._entries[rename.from_parent, rename.from_name] = 0
+                self._give(rename.inode, (rename.to_parent, rename.to_name))
                 if rename.flags & RENAME_EXCHANGE:
-                    self._places[rename.replaced_inode] = rename.from_parent, rename.from_name
+                    self._give(rename.replaced_inode, (rename.from_parent, rename.from_name))
+
+    def _give(self, number: int, place: tuple[int, bytes]) -> None:
+        self._places[number], self._entries[place] = place, number
+        self._given.setdefault(number, []).append(place)
 
     def _note_content(self, number: int, change: submit_pb2.StagedOperation) -> None:
         operation, attributes = change.operation, change.operation.set_attributes
@@ -64,6 +75,16 @@ class QueuedFiles:
     def names_of(self, number: int) -> Sequence[bytes]:
         """From the DataStore's top to an inode that a queued change names. They are not validated."""
         return self._reader.tree.committed().last_names(self._store, number, self._places)
+
+    def final_names(self, number: int) -> tuple[Sequence[bytes], bool]:
+        """As `names_of`, by a link that the inode keeps if there is one; and whether another has taken that name."""
+        tree = self._reader.tree.committed()
+        committed = [(ino & NUMBER_MASK, name) for ino, name in tree.places_of(located(self._store, number))]
+        places = [*reversed(self._given.get(number, ())), *committed]
+        for place in places:
+            if self._entries.get(place, number) == number:
+                return tree.last_names(self._store, number, ChainMap({number: place}, self._places)), False
+        return self.names_of(number), bool(places and self._entries[places[0]])
 
     def path_of(self, store: DataStore, number: int) -> bytes:
         return b"/".join([store.path_before, *self.names_of(number)])

@@ -69,13 +69,16 @@ def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
     )
 
 
-def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes]]]:
-    """Each with the names of its path; the last written first."""
+def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes], bool]]:
+    """Each with the names of its path, and whether another file has replaced it; the last written first."""
     tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
     queues = {store_id: QueuedFiles(side.reader, side.reader.store(store_id)) for store_id in tops}
 
-    def names(store_id: bytes, number: int) -> Sequence[bytes]:
-        return [*tops[store_id], *queues[store_id].names_of(number)] if store_id in tops else [b"nameless %d" % number]
+    def names(store_id: bytes, number: int) -> tuple[Sequence[bytes], bool]:
+        if store_id not in tops:
+            return [b"nameless %d" % number], False
+        inner, is_replaced = queues[store_id].final_names(number)
+        return [*tops[store_id], *inner], is_replaced
 
     bases = {}
     for journal in journals:
@@ -84,13 +87,13 @@ def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tupl
                 queues[record.store_id].note_place(record.operation)
         for file in changed_files(journal.records):
             bases[key := (file.store_id, file.ino & NUMBER_MASK)] = file.base
-            yield partial(_save_unsent, side, journal, file), names(*key)
+            yield partial(_save_unsent, side, journal, file), *names(*key)
     for store_id, queued in queues.items():
         for node in queued.files():
             with suppress(NotFound):  # saving it reports that
                 if (key := (store_id, node.number)) in bases and bases[key] == queued.content(node):
                     continue
-            yield partial(_save_queued, side, queued, node), names(*key)
+            yield partial(_save_queued, side, queued, node), *names(*key)
 
 
 async def _save_queued(side: ReadSide, queued: QueuedFiles, node: Node, target: Path, taken: Container[Path]) -> None:
@@ -120,24 +123,27 @@ async def _save_unsent(
 
 
 def _targets(
-    files: Iterator[tuple[Save, Sequence[bytes]]], folder: Path, failures: Failures
+    files: Iterator[tuple[Save, Sequence[bytes], bool]], folder: Path, failures: Failures
 ) -> Iterator[tuple[Save, Path]]:
     """Each file with a free path. All folders are made first, so that no file takes the name of one."""
     with writing_to(folder):
         folder.mkdir(parents=True, exist_ok=True)
         if any(folder.iterdir()):
             raise Conflict(f"{folder} is not empty", "name a new folder")
-    placed, given = [], set()  # an older file must not take the name of one that failed
-    for save, names in files:
+    placed = []
+    for save, names, is_replaced in files:
         target = folder.joinpath(*map(_local_name, names))
         with failures.catching(target), writing_to(target.parent):
             target.parent.mkdir(parents=True, exist_ok=True)
-            placed.append((save, target))
-    for save, wanted in placed:
-        target, number = wanted, 1
-        while target in given or os.path.lexists(target):
-            number += 1
-            target = Path(os.fsdecode(marked(bytes(wanted), b" (%d)" % number)))
+            placed.append((save, target, is_replaced))
+    numbers = {wanted: 1 for _, wanted, _ in placed}
+    given = set()  # an older file must not take the name of one that failed
+    for save, wanted, is_replaced in placed:
+        target, is_taken = wanted, is_replaced
+        while is_taken or target in given or os.path.lexists(target):
+            numbers[wanted] += 1
+            target = Path(os.fsdecode(marked(bytes(wanted), b" (%d)" % numbers[wanted])))
+            is_taken = target in numbers
         given.add(target)
         yield save, target
 
