@@ -82,6 +82,7 @@ async def test_each_written_file_is_saved_under_a_name_of_its_own(
     saved, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
     assert (saved, failures.errors) == (4, [])
     top = tmp_path / "saved/media"
+    assert top.parent.stat().st_mode & 0o777 == 0o700
     assert {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()} == {
         "folder/his/text": b"new",
         "folder/his/text (2)": b"old",

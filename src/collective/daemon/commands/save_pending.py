@@ -127,7 +127,7 @@ def _targets(
 ) -> Iterator[tuple[Save, Path]]:
     """Each file with a free path. All folders are made first, so that no file takes the name of one."""
     with writing_to(folder):
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(0o700, parents=True, exist_ok=True)  # the names may come from private folders
         if any(folder.iterdir()):
             raise Conflict(f"{folder} is not empty", "name a new folder")
     placed = []
