@@ -2123,7 +2123,7 @@ async def test_an_upload_without_progress_is_listed_as_held_up(home: Home, monke
     await contents[0].read(0, memoryview(bytearray(1)))
     reasons.append(mount.writing.unsent(1)[0].reason)
     gate.set()
-    assert reasons == ["", "the upload makes no progress", ""]
+    assert reasons == ["", "the upload is slow or stalled", ""]
 
 
 async def test_trash_list_waits_for_removals_but_not_for_uploads(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

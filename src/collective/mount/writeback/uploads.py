@@ -183,8 +183,8 @@ class Uploads:
         self._progress: dict[FrozenBytes, tuple[int, float]] = {}  # ino, and when its upload began or last read
 
     def hung(self) -> dict[int, Unreachable]:
-        """By ino, the uploads that neither advance nor fail."""
-        error = Unreachable("the upload makes no progress", "look at the nodes in `collective status`")
+        """By ino, the uploads that have not read a chunk for long. A slow line looks the same as a silent node."""
+        error = Unreachable("the upload is slow or stalled", "look at the nodes in `collective status`")
         return {ino: error for ino, at in self._progress.values() if self._clock.monotonic() - at >= HUNG_SECONDS}
 
     async def operation_for(
