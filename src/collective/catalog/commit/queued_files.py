@@ -29,8 +29,6 @@ class QueuedFiles:
         self._reader = reader
         self._store = store
         self._places: dict[int, tuple[int, bytes]] = {}  # by inode: its last folder and name
-        self._given: dict[int, list[tuple[int, bytes]]] = {}  # by inode: all of them
-        self._entries: dict[tuple[int, bytes], int] = {}  # by folder and name: its last inode, 0 if removed
         self._written: dict[int, tuple[int, int]] = {}  # by inode: the row with its last content, and its mtime
         self._inodes: dict[bytes, int] = {}  # by the versions that the queue brings
         query = "SELECT number, operation FROM staged WHERE +feed_id = ? AND number <= ? AND number > ? ORDER BY number"
@@ -46,18 +44,14 @@ class QueuedFiles:
             case "create" | "link" as kind:
                 change = getattr(operation, kind)
                 self._give(change.inode, (change.parent, change.name))
-            case "unlink":
-                self._entries[operation.unlink.parent, operation.unlink.name] = 0
             case "rename":
                 rename = operation.rename
-                self._entries[rename.from_parent, rename.from_name] = 0
                 self._give(rename.inode, (rename.to_parent, rename.to_name))
                 if rename.flags & RENAME_EXCHANGE:
                     self._give(rename.replaced_inode, (rename.from_parent, rename.from_name))
 
     def _give(self, number: int, place: tuple[int, bytes]) -> None:
-        self._places[number], self._entries[place] = place, number
-        self._given.setdefault(number, []).append(place)
+        self._places[number] = place
 
     def _note_content(self, number: int, change: submit_pb2.StagedOperation) -> None:
         operation, attributes = change.operation, change.operation.set_attributes
@@ -75,16 +69,6 @@ class QueuedFiles:
     def names_of(self, number: int) -> Sequence[bytes]:
         """From the DataStore's top to an inode that a queued change names. They are not validated."""
         return self._reader.tree.committed().last_names(self._store, number, self._places)
-
-    def final_names(self, number: int) -> tuple[Sequence[bytes], bool]:
-        """As `names_of`, by a link that the inode keeps if there is one; and whether another has taken that name."""
-        tree = self._reader.tree.committed()
-        committed = [(ino & NUMBER_MASK, name) for ino, name in tree.places_of(located(self._store, number))]
-        places = [*reversed(self._given.get(number, ())), *committed]
-        for place in places:
-            if self._entries.get(place, number) == number:
-                return tree.last_names(self._store, number, ChainMap({number: place}, self._places)), False
-        return self.names_of(number), bool(places and self._entries[places[0]])
 
     def path_of(self, store: DataStore, number: int) -> bytes:
         return b"/".join([store.path_before, *self.names_of(number)])
@@ -104,3 +88,34 @@ class QueuedFiles:
         if (raw := self._reader.database.value(query, self._written[node.number][0])) is None:
             raise NotFound("it was committed, retried or discarded meanwhile")
         return content_in(self._store.feed_id, content_of(submit_pb2.StagedOperation.FromString(raw).operation))
+
+
+class QueuedLinks(QueuedFiles):
+    """Also follows which names each file keeps. That takes more memory for each, which a coordinator is spared."""
+
+    def __init__(self, reader: Reader, store: DataStore) -> None:
+        self._given: dict[int, list[tuple[int, bytes]]] = {}  # by inode: each folder and name that it got
+        self._entries: dict[tuple[int, bytes], int] = {}  # by folder and name: its last inode, 0 if removed
+        super().__init__(reader, store)
+
+    def note_place(self, operation: feed_pb2.TreeOperation) -> None:
+        match operation.WhichOneof("change"):
+            case "unlink":
+                self._entries[operation.unlink.parent, operation.unlink.name] = 0
+            case "rename":
+                self._entries[operation.rename.from_parent, operation.rename.from_name] = 0
+        super().note_place(operation)
+
+    def _give(self, number: int, place: tuple[int, bytes]) -> None:
+        self._places[number], self._entries[place] = place, number
+        self._given.setdefault(number, []).append(place)
+
+    def final_names(self, number: int) -> tuple[Sequence[bytes], bool]:
+        """As `names_of`, by a link that the inode keeps if there is one; and whether another has taken that name."""
+        tree = self._reader.tree.committed()
+        committed = [(ino & NUMBER_MASK, name) for ino, name in tree.places_of(located(self._store, number))]
+        places = [*reversed(self._given.get(number, ())), *committed]
+        for place in places:
+            if self._entries.get(place, number) == number:
+                return tree.last_names(self._store, number, ChainMap({number: place}, self._places)), False
+        return self.names_of(number), bool(places and self._entries[places[0]])

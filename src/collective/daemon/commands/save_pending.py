@@ -10,7 +10,7 @@ from pathlib import Path
 
 from collective.catalog import Node
 from collective.catalog.commit.adopted_queue import adopted_version
-from collective.catalog.commit.queued_files import QueuedFiles
+from collective.catalog.commit.queued_files import QueuedLinks
 from collective.catalog.tree.namespace import NUMBER_MASK, marked
 from collective.core.address import validate_name
 from collective.core.clock import Clock
@@ -72,7 +72,7 @@ def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
 def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes], bool]]:
     """Each with the names of its path, and whether another file has replaced it; the last written first."""
     tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
-    queues = {store_id: QueuedFiles(side.reader, side.reader.store(store_id)) for store_id in tops}
+    queues = {store_id: QueuedLinks(side.reader, side.reader.store(store_id)) for store_id in tops}
 
     def names(store_id: bytes, number: int) -> tuple[Sequence[bytes], bool]:
         if store_id not in tops:
@@ -96,7 +96,7 @@ def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tupl
             yield partial(_save_queued, side, queued, node), *names(*key)
 
 
-async def _save_queued(side: ReadSide, queued: QueuedFiles, node: Node, target: Path, taken: Container[Path]) -> None:
+async def _save_queued(side: ReadSide, queued: QueuedLinks, node: Node, target: Path, taken: Container[Path]) -> None:
     try:
         await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, taken=taken)
     except Refused:  # the fetcher blames any failure on a missing READ, which these files do not need
