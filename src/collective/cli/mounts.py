@@ -15,8 +15,7 @@ from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
 from collective.mount import MountSettings, real_directory
-from collective.mount.journal.directory import unreadable_journals, unreadable_notes
-from collective.mount.journal.segments import disk_failure
+from collective.mount.journal.directory import check_journal_disk, unreadable_notes
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
 
@@ -158,6 +157,4 @@ def umount(directory: Path, lazy: bool) -> None:
         say("Not in the library yet, kept in this home until it is:", err=True)
         say_lines(unsent_lines(journal), err=True)
     say_lines(unreadable_notes(mounts := current_folder().mounts), err=True)
-    for folder, error in unreadable_journals(mounts).items():
-        if not isinstance(error, PermissionError):  # another user's mount may be in order
-            raise disk_failure(error, f"{folder} cannot be listed")
+    check_journal_disk(mounts)

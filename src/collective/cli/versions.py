@@ -28,8 +28,7 @@ from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
-from collective.mount.journal.directory import unreadable_journals, unreadable_notes
-from collective.mount.journal.segments import disk_failure
+from collective.mount.journal.directory import check_journal_disk, unreadable_notes
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 
@@ -188,9 +187,7 @@ def pending(
         on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
         verdict = "Whether anything is held up is not known." if unreadable else "Nothing is held up."
         say("Nothing would be discarded." if discarded else verdict + on_the_way)
-    for folder, error in unreadable_journals(home.mounts).items():
-        if not isinstance(error, PermissionError):  # another user's mount may be in order
-            raise disk_failure(error, f"{folder} cannot be listed")
+    check_journal_disk(home.mounts)
 
 
 def _save(folder: Path) -> None:

@@ -9,13 +9,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from collective.core.file_lookup import read_text
+
 
 def text_or_empty(path: Path) -> str:
-    """What a small file says; "" when it is missing, cannot be read, is no text, or has the zeros that a power cut
-    leaves of what was not synced."""
+    """As `read_text`, and empty also when the file cannot be read."""
     try:
-        return path.read_text().strip("\0")
-    except (OSError, ValueError):
+        return read_text(path)
+    except OSError:
         return ""
 
 

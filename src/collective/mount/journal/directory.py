@@ -39,7 +39,7 @@ GIVE_WAY_SECONDS = 0.1  # how often a recovery process checks whether a mount as
 PREFIX = "journal-"
 LOCK, MOUNTPOINT = "lock", "mountpoint"  # files beside the segments
 STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
-UNREADABLE_SECONDS = 30.0  # then a journal that fails no longer holds up the others
+UNREADABLE_SECONDS = 30.0  # a journal that fails holds up the others for so long
 MOST_JOURNALS = 256  # mounts of one home at one time
 
 
@@ -115,8 +115,15 @@ def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
     return _scan(folder)[1]
 
 
+def check_journal_disk(folder: Path) -> None:
+    """Raises: Unreachable if a journal cannot be listed, unless it is another user's."""
+    for path, error in unreadable_journals(folder).items():
+        if not isinstance(error, PermissionError):
+            raise disk_failure(error, f"{path} cannot be listed")
+
+
 def unreadable_notes(folder: Path) -> list[str]:
-    """A sentence for each of those, to go with a count of unsent changes."""
+    """A sentence for each unreadable journal, to go with a count of unsent changes."""
     return [
         f"{path} cannot be read ({error.strerror}), and may hold unsent changes of a mount; see `collective status`"
         for path, error in unreadable_journals(folder).items()
