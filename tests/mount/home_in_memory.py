@@ -121,6 +121,9 @@ class MemoryCommitter:
     def leases_valid_until(self) -> float:
         return float("inf") if self.coordinator.reachable else 0.0
 
+    def upload_unconfirmed_seconds(self) -> float:
+        return float("inf")
+
     async def upload(self, content: PlainContent) -> EncryptedContent:
         self.coordinator.check()
         data = bytearray(content.size_bytes)

@@ -2120,10 +2120,12 @@ async def test_an_upload_without_progress_is_listed_as_held_up(home: Home, monke
     reasons = [mount.writing.unsent(1)[0].reason]
     monkeypatch.setattr(clock, "monotonic", lambda now=clock.monotonic: now() + 61)
     reasons.append(mount.writing.unsent(1)[0].reason)
+    with patch.object(mount.committer, "upload_unconfirmed_seconds", return_value=5):
+        reasons.append(mount.writing.unsent(1)[0].reason)
     await contents[0].read(0, memoryview(bytearray(1)))
     reasons.append(mount.writing.unsent(1)[0].reason)
     gate.set()
-    assert reasons == ["", "the upload is slow or stalled", ""]
+    assert reasons == ["", "the upload is slow or stalled", "", ""]
 
 
 async def test_trash_list_waits_for_removals_but_not_for_uploads(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:

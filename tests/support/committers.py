@@ -91,6 +91,9 @@ class MemoryCommitter:
     def leases_valid_until(self) -> float:
         return float("inf")
 
+    def upload_unconfirmed_seconds(self) -> float:
+        return float("inf")
+
     async def upload(self, content: PlainContent) -> EncryptedContent:
         await self.hook("upload")
         if self.upload_failure is not None:

@@ -149,6 +149,10 @@ class Committer(Protocol):
         """Monotonic seconds until which leases of this session may be used, from the last renewal."""
         ...
 
+    def upload_unconfirmed_seconds(self) -> float:
+        """Since a node last confirmed a part of a chunk, as it does on a slow line; infinite if none has."""
+        ...
+
     async def upload(self, content: PlainContent) -> EncryptedContent:
         """Split, encrypt and send a content under a fresh version id; returns when all of its chunks are durable.
 

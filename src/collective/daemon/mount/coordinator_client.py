@@ -201,6 +201,9 @@ class CoordinatorClient:
         reply = await self._ask(AWAIT_LEVEL, request, patience_seconds)
         return reply.level
 
+    def upload_unconfirmed_seconds(self) -> float:
+        return self._uploader.unconfirmed_seconds()
+
     async def upload(self, content: PlainContent) -> EncryptedContent:
         try:
             return await self._uploader.upload(content)

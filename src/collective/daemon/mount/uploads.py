@@ -7,10 +7,12 @@ are nearly over, or an upload fails: otherwise each small file would cost a call
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from weakref import WeakSet
 
 from collective.catalog.commit.adopted_queue import adopted_version
 from collective.core.clock import Clock
@@ -50,6 +52,10 @@ class Uploader:
         self._clock = clock
         self._plans: dict[bytes, _Plan] = {}
         self._gates: dict[bytes, asyncio.Lock] = {}
+        self._clients = WeakSet[NodeClient]()  # also of replaced plans whose uploads go on
+
+    def unconfirmed_seconds(self) -> float:
+        return min((client.unconfirmed_seconds for client in self._clients), default=math.inf)
 
     async def upload(self, content: PlainContent) -> EncryptedContent:
         """See `mount.coordinator_interface.Committer.upload`."""
@@ -108,4 +114,5 @@ class Uploader:
         reply = await self._begin(store_id, limit)
         plan = UploadPlan.of(reply)
         until = self._clock.monotonic() + PLAN_SECONDS
-        return _Plan(reply.key_name, NodeClient(plan, self._side.dial), plan, until, limit)
+        self._clients.add(client := NodeClient(plan, self._side.dial))
+        return _Plan(reply.key_name, client, plan, until, limit)

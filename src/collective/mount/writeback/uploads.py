@@ -183,7 +183,9 @@ class Uploads:
         self._progress: dict[FrozenBytes, tuple[int, float]] = {}  # ino, and when its upload began or last read
 
     def hung(self) -> dict[int, Unreachable]:
-        """By ino, the uploads that have not read a chunk for long. A slow line looks the same as a silent node."""
+        """By ino, the uploads that have not read a chunk for long; none while a slow line carries bytes to a node."""
+        if self._committer.upload_unconfirmed_seconds() < HUNG_SECONDS:
+            return {}
         error = Unreachable("the upload is slow or stalled", "look at the nodes in `collective status`")
         return {ino: error for ino, at in self._progress.values() if self._clock.monotonic() - at >= HUNG_SECONDS}
 

@@ -149,6 +149,11 @@ class DataConnection(asyncio.BufferedProtocol):
         return self._sent_bytes
 
     @property
+    def unconfirmed_seconds(self) -> float:
+        """Since the peer last confirmed a part of a long request; infinite if it never has."""
+        return self._loop.time() - self._outgoing.confirmed_at
+
+    @property
     def quiet_seconds(self) -> float:
         """Since it was opened, or more arrived than answers to pings."""
         return self._loop.time() - self._silence.current(self._reader.body_bytes).flowed_at

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -86,6 +87,11 @@ class NodeClient:
         client = copy.copy(self)
         client.write_order, client.used_at = self._nodes.copy(), {}
         return client
+
+    @property
+    def unconfirmed_seconds(self) -> float:
+        """The least of its connections."""
+        return min((node.connection.unconfirmed_seconds for node in self._nodes if node.connection), default=math.inf)
 
     @property
     def has_lost_a_node(self) -> bool:
@@ -197,7 +203,7 @@ class _Node:
         self._node = node
         self._signed_ticket = signed_ticket
         self._dial = dial
-        self._connection: DataConnection | None = None
+        self.connection: DataConnection | None = None
         self._handle = 0
         self._gate = asyncio.Lock()
         self._silent_until = 0.0
@@ -276,19 +282,19 @@ class _Node:
 
     async def _open(self) -> tuple[DataConnection, int]:
         async with self._gate:
-            if self._connection is None or self._connection.is_closed:
+            if self.connection is None or self.connection.is_closed:
                 connection = await dial_first(self._dial, parse_address(self._node.address), self._node.lane_addresses)
                 shown = lane_pb2.PresentRequest(signed_ticket=self._signed_ticket)
                 try:
                     self._handle = (await PRESENT.ask(connection, shown, 10)).handle
-                    self._connection = connection
+                    self.connection = connection
                 finally:
                     # late, or cancelled: other uploads would use it without a handle
-                    if self._connection is not connection:
+                    if self.connection is not connection:
                         connection.abort(Unreachable("the node was not shown the ticket"))
-            return self._connection, self._handle
+            return self.connection, self._handle
 
     async def close(self) -> None:
         self._shared.close()
-        if self._connection is not None:
-            await self._connection.close()
+        if self.connection is not None:
+            await self.connection.close()
