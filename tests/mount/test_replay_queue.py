@@ -34,12 +34,31 @@ class SlowCommitter:
         return [submit_pb2.OperationOutcome(outcome=submit_pb2.APPLIED) for _ in operations]
 
 
+def queue_for(committer: SlowCommitter, *, needs_room: bool = False) -> StoreQueue:
+    """A queue without a journal or contents."""
+
+    def ignore(queue: StoreQueue, changes: list[QueuedChange]) -> None:
+        pass
+
+    return StoreQueue(
+        STORE_ID,
+        committer,  # type: ignore[arg-type]
+        SILENT,
+        _sync_journal=lambda: asyncio.sleep(0),
+        _answered=ignore,
+        _needs_room=lambda: needs_room,
+        _upload_again=ignore,
+        _before_sending=ignore,
+        _overtakable=lambda queue: (),
+    )
+
+
 def sent_by(committer: SlowCommitter, every_seconds: float, operations: int) -> list[tuple[float, int]]:
     """What a program that makes a change every so often has sent."""
     loop = VirtualLoop()
 
     async def work() -> None:
-        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
+        queue = queue_for(committer)
         running = asyncio.ensure_future(queue.run())
         for number in range(operations):
             queue.add(QueuedChange([number], submit_pb2.StagedOperation()), Keys((number + 1,)))
@@ -92,9 +111,7 @@ def test_a_stream_that_would_hold_its_writer_up_is_not_spaced_out(reason: str) -
     committer = SlowCommitter(0.001)
 
     async def work() -> None:
-        queue = StoreQueue(
-            STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *_: None, lambda: reason == "journal"
-        )  # type: ignore[arg-type]
+        queue = queue_for(committer, needs_room=reason == "journal")
         running = asyncio.ensure_future(queue.run())
         for number in range(50):
             staged = submit_pb2.StagedOperation()
@@ -116,7 +133,7 @@ def test_the_release_of_a_lock_file_is_not_spaced_out(change: dict[str, dict[str
     committer = SlowCommitter(0.001)
 
     async def work() -> None:
-        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *_: None)  # type: ignore[arg-type]
+        queue = queue_for(committer)
         running = asyncio.ensure_future(queue.run())
         for seq in range(50):
             queue.add_operation(seq, feed_pb2.TreeOperation(**change), of_directory=False)
@@ -142,7 +159,7 @@ def copy_tree(
     seen = []
 
     async def work() -> None:
-        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
+        queue = queue_for(committer)
         running = asyncio.ensure_future(queue.run())
         for _ in range(stuck):
             queue.add(QueuedChange([], None), Keys((2,)), ready=False)

@@ -98,11 +98,11 @@ class StoreQueue:
     _observer: Observer
     _sync_journal: Callable[[], Awaitable[None]]  # raises Full, Unreachable
     _answered: Callable[[StoreQueue, list[QueuedChange]], None]  # gets each batch once all of it is answered
-    _needs_room: Callable[[], bool] = bool  # whether the journal is filling up
+    _needs_room: Callable[[], bool]  # whether the journal is filling up
     # puts back the contents that it can upload, and marks the others as discarded
-    _upload_again: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, lost: None
-    _before_sending: Callable[[StoreQueue, list[QueuedChange]], None] = lambda queue, batch: None
-    _overtakable: Callable[[StoreQueue], Sequence[int]] = lambda queue: ()  # tickets that do not hold the next batch
+    _upload_again: Callable[[StoreQueue, list[QueuedChange]], None]
+    _before_sending: Callable[[StoreQueue, list[QueuedChange]], None]
+    _overtakable: Callable[[StoreQueue], Sequence[int]]  # tickets that do not hold the next batch
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
