@@ -7,12 +7,26 @@ import ctypes
 import os
 import struct
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 from served_mount import away, run
 
 libc = ctypes.CDLL(None, use_errno=True)
+
+
+def read_page(descriptor: int, position: int, size_bytes: int = 1 << 20) -> list[tuple[int, int, str]]:
+    """(inode number, position behind it, name) of what one call gives."""
+    os.lseek(descriptor, position, os.SEEK_SET)
+    page = ctypes.create_string_buffer(size_bytes)
+    size, at, found = libc.getdents64(descriptor, page, size_bytes), 0, []
+    assert size >= 0
+    while at < size:
+        ino, behind, length = struct.unpack_from("=QqH", page, at)
+        found.append((ino, behind, page[at + 19 : at + length].split(b"\0")[0].decode()))
+        at += length
+    return found
 
 
 async def test_a_listing_tells_what_a_name_stands_for_when_it_is_read(media: Path) -> None:
@@ -30,6 +44,28 @@ async def test_a_listing_tells_what_a_name_stands_for_when_it_is_read(media: Pat
     await away(work)
 
 
+async def test_an_nfs_client_that_removes_each_page_empties_the_folder(media: Path) -> None:
+    """The server opens the folder anew for each page."""
+
+    def work() -> None:
+        (folder := media / "photos").mkdir()
+        for number in range(200):
+            (folder / f"{number}.jpg").touch()
+        position = 2
+        while True:
+            descriptor = os.open(folder, os.O_RDONLY)
+            page = read_page(descriptor, position, 1024)
+            os.close(descriptor)
+            if not page:
+                break
+            for _, _, name in page:
+                (folder / name).unlink()
+            position = page[-1][1]
+        assert os.listdir(folder) == []
+
+    await away(work)
+
+
 async def test_a_program_may_go_back_in_a_listing(media: Path) -> None:
     """`.` and `..` come first, each position leads back to its name, and a jump is not answered with all that
     follows: in a large folder that would take long for one name."""
@@ -40,19 +76,7 @@ async def test_a_program_may_go_back_in_a_listing(media: Path) -> None:
         for number in range(400):
             (folder / f"#{number}").touch()
         descriptor = os.open(folder, os.O_RDONLY)
-        page = ctypes.create_string_buffer(1 << 20)
-
-        def read_names(position: int) -> list[tuple[int, int, str]]:
-            """(inode number, position behind it, name) of what one call gives."""
-            os.lseek(descriptor, position, os.SEEK_SET)
-            size, at, found = libc.getdents64(descriptor, page, len(page)), 0, []
-            assert size >= 0
-            while at < size:
-                ino, behind, length = struct.unpack_from("=QqH", page, at)
-                found.append((ino, behind, page.raw[at + 19 : at + length].split(b"\0")[0].decode()))
-                at += length
-            return found
-
+        read_names = partial(read_page, descriptor)
         listed = read_names(0)
         while more := read_names(listed[-1][1]):
             listed += more

@@ -1748,6 +1748,30 @@ async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_t
     assert rest == [b"b", b"c", b"c~", b"e", b"y"]
 
 
+async def test_a_new_handle_continues_the_latest_listing_of_its_folder(home: Home) -> None:
+    """Not an older one that was closed later, which lacks a name."""
+    mount = await home.mount()
+    listings = mount.files.listings
+
+    def read(handle: int, position: int, count: int) -> list[bytes]:
+        entries = listings.readdir(handle, position)[:count]
+        listings.note_listed(handle, position, entries)
+        return [name for _, name, _ in entries]
+
+    for name in (b"a", b"c", b"d"):
+        await create(mount, top(mount), name)
+    older, newer, later, last = (mount.files.opendir(top(mount)) for _ in range(4))
+    assert read(older, 0, 2) + read(older, 2, 3) == [b".", b"..", b"a", b"c", b"d"]
+    await create(mount, top(mount), b"b")
+    assert read(newer, 0, 2) + read(newer, 2, 1) == [b".", b"..", b"a"]
+    listings.releasedir(older)
+    await mount.files.unlink(top(mount), b"a")
+    assert read(later, 3, 1) == [b"b"]
+    assert read(newer, 3, 2) == [b"b", b"c"]
+    listings.releasedir(later)
+    assert read(last, 4, 3) == [b"c", b"d"]
+
+
 async def change_a_file(mount: Mount, random: Random) -> None:
     """One call of a program on a few names, or one save."""
     files, parent = mount.files, top(mount)

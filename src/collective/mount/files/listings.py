@@ -2,6 +2,10 @@
 
 Some programs list one directory again and again: Samba does for each name that is missing, to find it in another case.
 While nothing has changed and the kernel still has the attributes, such a listing gets the names alone, from memory.
+
+An NFS server opens the directory anew for each page, and seeks to the position that the page before ended with. Such a
+handle continues the directory's latest listing. Counting the names again would take quadratic time, and would skip as
+many as the program has removed meanwhile.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from typing import Any, TypeVar
 
 from collective.catalog.models import Node
 from collective.core.bounded_map import BoundedMap
+from collective.core.idle_timer import IdleTimer
 from collective.mount.files.handles import HandleTable
 from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache
 from collective.mount.files.open_files import OpenFiles
@@ -22,6 +27,7 @@ from collective.mount.library_interface import ListedNode, Names
 LISTING_BATCH = 1000
 ONE_PAGE = 64  # entries
 MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
+MOST_IN_FIRST_REPLY = 128  # some programs only ask whether a folder is empty
 WITH_ATTRIBUTES = MAXIMUM_CACHED
 """The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
 change, and a program that lists names alone would wait four times as long for the rest. One that asks for attributes
@@ -29,6 +35,8 @@ only when it has all names has to ask for each of these."""
 SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
+MOST_UNFINISHED = 64  # listings that can be continued: a walk has one for each level of its tree
+UNFINISHED_SECONDS = 300.0  # after the last of them was closed, their names are forgotten
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
@@ -53,6 +61,8 @@ class DirectoryHandle:
 
     node: Node  # the directory as it was opened
     names: list[bytes] = field(default_factory=list)
+    is_begun: bool = False
+    is_closed: bool = False
     reached: int = 0  # the position behind the last entry that the kernel was sent
     sent: int = 0  # of the names, those of which it knows the positions
     batch: int = 64  # entries to be looked at for its next request, by what it took last
@@ -94,6 +104,8 @@ class Listings:
         self._under_way: dict[int, DirectoryHandle] = {}  # of those, the ones that are read and not at their end
         self._sent_alone: dict[Entry, DirectoryHandle] = {}
         self._cached = BoundedMap[int, CachedListing](MOST_CACHED_LISTINGS)
+        self._unfinished = BoundedMap[int, DirectoryHandle](MOST_UNFINISHED)  # by ino: of its latest listing
+        self._idle = IdleTimer(UNFINISHED_SECONDS, self._unfinished.clear)
 
     def open(self, directory: Node) -> int:
         return self.handles.add(DirectoryHandle(directory))
@@ -112,6 +124,8 @@ class Listings:
         With `names_alone` it does not, and a node has a number and a type alone.
         """
         handle = self.handles[number]
+        if not (position and handle.is_begun):
+            self._begin(handle, continues=position > len(SELF_AND_PARENT))
         if not position:
             handle.names.clear()
             handle.sent = handle.reached = 0
@@ -124,7 +138,7 @@ class Listings:
             nodes = handle.node, self._view.get(own if own == self._root_ino else self._view.parent(own))
             return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
         position -= len(SELF_AND_PARENT)
-        while len(handle.names) < position:  # of an earlier handle: an NFS server opens the folder for each page
+        while len(handle.names) < position:  # of a listing that is forgotten
             if not self._entries_after(handle, len(handle.names), LISTING_BATCH, self._list_names):
                 return ()
         reads_on = position == max(0, handle.reached - len(SELF_AND_PARENT))
@@ -136,6 +150,14 @@ class Listings:
             entry if entry[2].ino not in opened else (entry[0], entry[1], as_read(entry[2]))
             for entry in self._entries_after(handle, position, limit, self._view.list)
         ]
+
+    def _begin(self, handle: DirectoryHandle, *, continues: bool) -> None:
+        """Make it the directory's latest listing. An older one lacks names that a later reader must get."""
+        if continues and (earlier := self._unfinished.get(handle.node.ino)) is not None:
+            handle.names = earlier.names if earlier.is_closed else earlier.names.copy()
+            handle.sent = earlier.sent
+        handle.is_begun = True
+        self._unfinished[handle.node.ino] = handle
 
     def _entries_after(
         self,
@@ -185,6 +207,8 @@ class Listings:
             handle.alone = None
         if not entries:
             self._under_way.pop(number, None)
+            if self._unfinished.get(handle.node.ino) is handle:
+                del self._unfinished[handle.node.ino]
         else:
             handle.reached = entries[-1][0]
             handle.sent = max(handle.sent, handle.reached - len(SELF_AND_PARENT))
@@ -203,9 +227,12 @@ class Listings:
 
     def releasedir(self, number: int) -> None:
         handle = self.handles.remove(number)
+        handle.is_closed, handle.recording = True, None
         self._under_way.pop(number, None)
         if handle.alone is not None:
             self._sent_alone.pop(handle.alone, None)
+        if handle.sent and self._unfinished.get(handle.node.ino) is handle:
+            self._idle.touch()
 
     # ------------------------------------------------------------------ repeated listings
 
