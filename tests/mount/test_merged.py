@@ -437,6 +437,32 @@ async def test_a_scan_rereads_a_large_folder_only_for_subfolders_that_changed(
     assert await scanned() == ["2"]
 
 
+async def test_a_lookup_rereads_a_large_folder_only_if_its_name_changed(
+    homes: Homes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A scanner looks at old photos, and for files beside them, while new ones arrive."""
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
+    put(homes.carol, b"/media/Old.jpg")
+    tree, clock = homes.tree, homes.federation.clock
+
+    async def known_after(name: bytes) -> list[str]:
+        clock.advance(1)
+        await tree.prepare(tree.root().ino, name)
+        return homes.names()
+
+    assert await known_after(b"") == ["Old.jpg"]
+    put(homes.carol, b"/media/New.jpg")
+    assert await known_after(b"old.jpg") == await known_after(b"Old.xmp") == ["Old.jpg"]
+    assert await known_after(b"New.jpg") == ["New.jpg", "Old.jpg"]
+    commit_path(
+        homes.carol, operation_id(), control_pb2.RemovePath(path=b"/media/Old.jpg"), "client@carol.media.collective"
+    )
+    assert await known_after(b"Old.jpg") == ["New.jpg"]
+    put(homes.carol, b"/media/Last.jpg")
+    clock.advance(REREAD_SECONDS)
+    assert await known_after(b"last.jpg") == ["Last.jpg", "New.jpg"]
+
+
 def test_a_folders_date_advances_with_changes_that_arrive_late(homes: Homes) -> None:
     """Plex skips a folder with the date that it knows. Here come a file and a DataStore."""
     homes.federation.clock.advance(1)

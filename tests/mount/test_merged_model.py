@@ -216,8 +216,10 @@ class Programs:
 
     async def resolve(self, path: Keys) -> Node:
         node = self.files.getattr(merged.ROOT_INO)
-        for key in path:
-            await self.tree.prepare(node.ino, key.encode())
+        for depth, key in enumerate(path, start=1):
+            known = self.tree._folders.get(node.ino)
+            is_new = known is not None and key.encode() not in known.entries  # then only its own spelling shows at once
+            await self.tree.prepare(node.ino, self.expected[path[:depth]].name if is_new else key.encode())
             node = self.files.lookup(node.ino, key.encode())
         if not any(path[: len(one.path)] == one.path for one in self.opened):
             assert self.numbers.setdefault(path, node.ino) == node.ino

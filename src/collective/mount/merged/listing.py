@@ -65,13 +65,13 @@ def merge_listings(folder: bytes, sources: Iterable[tuple[bytes, Iterable[Listed
         version = versions.get((key, size_bytes))
         if version is not None:
             found[version] = found[version]._replace(inos=(*found[version].inos, ino))
-        elif _is_film(folder, found[key].name) and (name := _version_name(found, found[key].name, owner)):
+        elif is_film(folder, found[key].name) and (name := _version_name(found, found[key].name, owner)):
             versions[key, size_bytes] = name_key(name)
             found[name_key(name)] = Entry(name, stat.S_IFREG, size_bytes, (ino,))
     return found
 
 
-def _is_film(folder: bytes, name: bytes) -> bool:
+def is_film(folder: bytes, name: bytes) -> bool:
     """Whether media servers take more files of this name for versions of one film."""
     stem, _, extension = name_key(name).rpartition(b".")
     above = name_key(folder)

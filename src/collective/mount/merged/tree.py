@@ -38,7 +38,7 @@ from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused
-from collective.mount.merged.listing import Entry, Listed, merge_listings, name_key
+from collective.mount.merged.listing import Entry, Listed, is_film, merge_listings, name_key
 
 ROOT_INO = 1
 INO_BITS = 63
@@ -318,7 +318,7 @@ class MergedTree:
         while above in self._places:
             above, key = self._places[above]
             if above in self._folders and self._folders[above].is_large:
-                await self.prepare(above, key)
+                await self.prepare(above, key if key in self._folders[above].entries else b"")
                 break
         known = self._folders.get(ino)
         if known is not None and (known.counter == self.change_counter() or self._can_defer(known, name)):
@@ -330,12 +330,13 @@ class MergedTree:
         await asyncio.wait({task})
 
     def _can_defer(self, folder: _Folder, name: bytes) -> bool:
-        """Whether a large folder was read lately and its subfolder of this name unites the same folders as then. Only a
-        reread finds a new one in another spelling."""
-        key, tree = name_key(name), self._reader.tree
-        entry, is_recent = folder.entries.get(key), self._clock.monotonic() - folder.read_at < REREAD_SECONDS
-        if not (folder.is_large and is_recent and entry and entry.kind == stat.S_IFDIR):
+        """Whether a large folder was read lately and this name stands for the same inodes as then, or is still missing.
+        Only a reread finds a new one in another spelling, or a film's new version."""
+        is_recent = self._clock.monotonic() - folder.read_at < REREAD_SECONDS
+        if not (name and folder.is_large and is_recent) or is_film(folder.plan.name, name):
             return False
+        key, tree = name_key(name), self._reader.tree
+        entry = folder.entries.get(key) or Entry(name, 0, 0, ())
         with suppress(CollectiveError):
             plan = self._plan(folder.plan.ino)
             if plan == folder.plan or plan._replace(dates=folder.plan.dates) != folder.plan:
