@@ -245,6 +245,29 @@ async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World) -> None:
         assert world.read(b"film") == burst * 18
 
 
+async def test_files_that_are_written_in_turn_are_not_sent_after_each_round(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The uploads would make the next round longer still."""
+    monkeypatch.setattr(send_timing, "PAUSED_PER_SECOND", 1)
+    async with mounted(world, may_rest=True) as mount:
+        numbers = [mount.create(b"part %d" % index) for index in range(5)]
+
+        async def pause(seconds: float) -> None:
+            mount.clock.advance(seconds)
+            await mount.replay.tick(mount.clock.monotonic())
+            await until(lambda: not any(mount.replay._contents.is_under_way(world.ino(one)) for one in numbers))
+
+        for number in numbers:
+            mount.opened(number)
+        for offset in range(0, 30_000, 10_000):
+            for number in numbers:
+                await mount.write(number, offset, b"x" * 10_000)
+            await pause(2)
+        await pause(3)
+        assert [one.size_bytes for one in mount.committer.uploads] == [30_000] * 5
+
+
 @pytest.mark.parametrize("step", ["synced", "closing", "end_rest", "patched", "rewritten"])
 async def test_a_short_pause_counts_when_a_program_does_more_than_append(world: World, step: str) -> None:
     async with mounted(world, may_rest=True) as mount:

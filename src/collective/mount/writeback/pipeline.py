@@ -669,8 +669,10 @@ class WriteBack:
         """Send files that were left alone; now and then sync the journal, and have go of it what can."""
         self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
         self.drop_removed()
-        for file in self.dirty:
-            if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
+        unsent = [file for file in self.dirty if file.records]
+        open_files = sum(1 for file in unsent if file.writers)
+        for file in unsent:
+            if self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now, open_files):
                 continue
             if not (file.writers and file.in_place and self._journal_of(file.ino) is not None):
                 self._contents.ask(file, last=not file.writers)

@@ -29,6 +29,7 @@ from collective.mount.writeback.dirty_files import DirtyFile
 
 IDLE_SECONDS = 0.5  # after so long no program is in the middle of a change of a file that is open
 LEFT_SECONDS = 5.0  # … nor will go on with a database whose journal it closed
+PAUSED_PER_SECOND = 100  # open files that are sent for a pause: one of many that are written in turn pauses for longer
 STEP_SECONDS = 1.0  # between two contents of a file that stays open: each is an entry that every home keeps
 FOLLOWED_SECONDS = 5.0  # between two contents of a stream
 FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # what the parts of its chunks may cost
@@ -78,13 +79,15 @@ class SendTiming:
         has_doubled = 2 * file.unsent_bytes >= file.size_bytes
         return (file.has_filled_chunk or is_slow or has_doubled) and self.is_due(file, now)
 
-    def is_over(self, file: DirtyFile, now: float) -> bool:
-        """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long."""
+    def is_over(self, file: DirtyFile, now: float, open_files: int = 1) -> bool:
+        """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long.
+        `open_files`: how many have a writer and unsent changes."""
         if file.for_recovery:
             return not file.writers and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
         is_stream = is_large and file.provisional and file.only_grew and not (file.in_place or file.may_be_complete)
-        paused = not file.writers or now >= file.touched + (STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS)
+        idle_seconds = max(STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS, open_files / PAUSED_PER_SECOND)
+        paused = not file.writers or now >= file.touched + idle_seconds
         return (paused or now >= file.unsent_since + LONGEST_SECONDS) and self.is_due_while_open(file, now)
 
     def began(self, file: DirtyFile, now: float) -> None:
