@@ -34,6 +34,7 @@ from collective.daemon.library_client import ReadSide, dial_own_coordinator, ope
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.mount.journal_upload import open_log, open_writer
 from collective.daemon.mount.media_servers import MediaServers, reads_mount
+from collective.daemon.mount.read_only_space import ReadOnlySpace
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
@@ -42,7 +43,7 @@ from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
 from collective.mount import MountSettings, check_cache_folder, find_mount, mark_unmounted
 from collective.mount.journal.directory import note_mountpoint
 from collective.mount.kernel.without_trio import without_trio
-from collective.mount.library_interface import Library, Names, Preparation, Sources, Space
+from collective.mount.library_interface import Library, Names, Preparation, Sources
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
 from collective.mount.read.reader import ContentReader
@@ -170,7 +171,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
     names, preparation = _shown(side, settings, stack)
-    space = partial(asyncio.to_thread, _space, side) if writer is None else writer.space
+    space = ReadOnlySpace(side.reader, parts.clock).get if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
     keep_up(parts.watch.run)
@@ -275,12 +276,6 @@ async def _wait_for_previous_mount(home: Home, directory: Path, clock: Clock, ob
         if not any(unsent_counts()):
             return
     observer.warning("mount.previous_unsent", reason="changes of the previous mount show here once it has sent them")
-
-
-def _space(side: ReadSide) -> Space:
-    """What `df` shows: the readable DataStores' bytes, and nothing free, since the mount only reads."""
-    used = sum(side.reader.usage(store.feed_id)[1] for store in side.reader.datastores() if store.readable)
-    return Space(total_bytes=used, free_bytes=0)
 
 
 async def _write_statistics(parts: _Parts, record: Path) -> None:
