@@ -127,6 +127,19 @@ def test_a_file_comes_back_under_all_its_names(alice: Catalog, new_folder: bool)
     assert len({alice.reader.tree.resolve(name).number for name in names}) == 1
 
 
+@pytest.mark.parametrize("link", [b"/photos/cover.jpg", b"/photos/2026/best.jpg"])
+def test_a_hard_link_that_went_long_before_its_file_stays_gone(
+    federation: TestFederation, alice: Catalog, link: bytes
+) -> None:
+    commit_path(alice, operation_id(), control_pb2.PutFile(path=link, same_file=b"/photos/2026/summer/one.jpg"), "")
+    remove(alice, link)
+    before = names_and_sizes(alice)
+    federation.clock.advance(HOUR)
+    remove(alice, b"/photos/2026")
+    bring_back(alice, b"/photos/2026")
+    assert names_and_sizes(alice).keys() == before.keys()
+
+
 def test_it_can_come_back_under_another_name(alice: Catalog) -> None:
     remove(alice, b"/photos/2026/summer")
     bring_back(alice, b"/photos/2026/summer", b"/photos/again/summer")

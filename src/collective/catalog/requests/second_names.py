@@ -54,8 +54,8 @@ def bring_second_names(
     elsewhere: bool,
 ) -> Iterator[None]:
     """Link the files that a plan restores under the other names that were removed between two changes; an entry at each
-    step. And files that kept a name elsewhere, under those that they had in the restored folders: these must have
-    been removed after `since_ns`.
+    step. And files that kept a name elsewhere, under those that they had in the restored folders. These, and all that
+    went before the first change, must have been removed after `since_ns`.
 
     `brought`: earlier -> new inode number of every restored file and folder. `elsewhere`: only names inside restored
     folders. Names whose removal a snapshot has replaced are not known any more.
@@ -65,10 +65,12 @@ def bring_second_names(
     while seq and any(_is_lost(plan, one, brought, since_ns) for one in _operations(plan, seq) or []):
         seq = max(0, seq - ENTRIES_BEFORE)  # many such names went before the first file that had no other
         yield
-    for _, operations in _entries_back(plan, seq + 1, last):
+    for at, operations in _entries_back(plan, seq + 1, last):
         yield
         with plan.writer.database.change():
             for operation in reversed(operations):  # of several files that had a name, the last gets it
+                if at <= first and 0 < operation.time_nanoseconds < since_ns:
+                    continue
                 name = operation.unlink
                 is_wanted = name.inode in brought or _is_lost(plan, operation, brought, since_ns)
                 if not (operation.HasField("unlink") and is_wanted) or (elsewhere and name.parent not in brought):
