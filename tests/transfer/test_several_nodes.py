@@ -14,6 +14,7 @@ from transfer.test_nodes import MemoryNode, directory_of
 
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.layout import ChunkReference, encode_page
+from collective.daemon.mount import coordinator_client
 from collective.net.data.requests import DataReply
 from collective.transfer.content.node_client import DISK_SECONDS, INDEX_SECONDS, NodeClient, UploadPlan
 from collective.transfer.content.upload import ChunkSink, UploadResult, upload_whole
@@ -169,6 +170,22 @@ async def test_commits_and_commands_wait_for_a_restart_but_once_only_for_dead_no
             assert not await holding_lately(reader, home.directory, b"", [(b"a", 1)])
             with pytest.raises(Unreachable):
                 await uploads.begin(store, request)
+
+
+@in_a_home
+async def test_a_mount_hears_of_suspended_nodes_before_it_gives_up_on_the_coordinator(home: Home) -> None:
+    uploads = UploadService(Mock(), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes)
+    uploads.catalog.reader.store_key.return_value = b"key"
+    store = Mock(feed_id=b"", key_name=b"", chunk_size_bytes=8 << 20, strategy=0)
+    request = control_pb2.BeginUploadRequest(size_bytes=10_000, needed_bytes=0)
+    for node in home.nodes:
+        node.seconds = 1000
+    await home.directory.refresh()
+    with pytest.raises(Unreachable, match="storage node"):
+        await asyncio.wait_for(uploads.begin(store, request), coordinator_client.CALL_TIMEOUT_SECONDS - 1)
+    home.nodes[0].seconds = 0
+    await home.directory.refresh()
+    assert (await uploads.begin(store, request)).nodes
 
 
 @in_a_home

@@ -27,6 +27,7 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
 LEVEL_LOCAL, LEVEL_TWO = "local", "two"
+MOUNT_SECONDS = 8.0  # for the nodes to answer; after 10 a mount gives up, and blames this coordinator
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
 ROOM_SECONDS = 4.0  # for a full host to make room by deletion; it gets four offers meanwhile
 
@@ -73,14 +74,18 @@ class UploadService:
             if self.lacks_aes and self.catalog.reader.chunk_format_of_all() >= CHACHA20_POLY1305:
                 reply.chunk_format = CHACHA20_POLY1305
             needed = request.needed_bytes if request.HasField("needed_bytes") else encrypted
-            wait_seconds = START_SECONDS if request.path else 0.0  # a mount retries, and sends other changes meanwhile
+            is_mount = not request.path  # it retries, and sends other changes meanwhile
             while True:
                 try:
-                    nodes = await self.nodes.all_for_writing(upload_id, needed, store.strategy)
+                    async with asyncio.timeout(MOUNT_SECONDS if is_mount else None):
+                        nodes = await self.nodes.all_for_writing(upload_id, needed, store.strategy)
                     reply.nodes.extend(node.location() for node in nodes)
                     break
+                except TimeoutError:
+                    hint = "look at the nodes in `collective status`"
+                    raise Unreachable("a storage node of this home does not answer in time", hint) from None
                 except Unreachable:
-                    if not self.nodes.may_be_restarting(wait_seconds):
+                    if is_mount or not self.nodes.may_be_restarting(START_SECONDS):
                         raise
                     await asyncio.sleep(POLL_SECONDS)
         return reply
