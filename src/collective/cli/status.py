@@ -88,7 +88,7 @@ def status(show_connections: bool) -> None:
 
 
 def _mount_line(mount: dict[str, Any]) -> str:
-    waiting = f"{format_count(mount['pending'], 'change')} on the way" if mount["pending"] else "everything handed over"
+    waiting = "changes on the way" if mount["pending"] else "everything handed over"  # it counts journal records
     trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
     return f"mount {mount['directory']}  {waiting}{trouble}"
 

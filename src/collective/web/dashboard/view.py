@@ -288,7 +288,7 @@ def _mount(row: Mapping[str, Any]) -> Row:
     trouble, waiting = row.get("trouble", ""), row.get("pending", 0)
     state = "needs attention" if trouble else "works"
     if waiting:
-        state = f"{count(waiting, 'change')} {'not sent yet' if trouble else 'on their way'}"
+        state = "changes not sent yet" if trouble else "changes on their way"
     return Row(
         plain(row["directory"]), "warn" if trouble else "good", state, facts=(plain(trouble),) if trouble else ()
     )
