@@ -200,7 +200,10 @@ class Programs:
     def library_changed(self) -> None:
         before, self.expected = self.expected, oracle(self.homes.carol)
         for path in before.keys() & self.expected.keys():
-            if any(name != before[path].name for name, _ in self.expected[path].spellings - before[path].spellings):
+            joining = self.expected[path].spellings - before[path].spellings
+            is_displaced = bool(self.expected[path].files) != bool(before[path].files)
+            names = {name for name, _ in joining} | ({self.expected[path].name} if is_displaced else set())
+            if names - {before[path].name}:
                 self.homes.federation.clock.advance(merged.REREAD_SECONDS)  # another spelling may take so long to show
         self.held.update(*self.folders())
         for path, (_, _, owed) in list(self.listings.items()):
@@ -347,7 +350,7 @@ class Programs:
             note_change(database)
 
 
-@pytest.mark.parametrize("seed", seeds(2, 4))
+@pytest.mark.parametrize("seed", seeds(2, 4, more=[315, 345]))
 async def test_a_merged_mount_shows_what_the_guide_says(
     homes: Homes, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

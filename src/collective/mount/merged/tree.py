@@ -184,7 +184,7 @@ class MergedTree:
         if folder.entries.get(key) != gone:  # it was read again
             return self._entry(parent_ino, key)
         for source in folder.plan.inos:
-            with suppress(NotFound):
+            with suppress(NotFound, Refused):  # Refused: READ was revoked since the folder was read
                 node = self._reader.tree.lookup(source, gone.name)
                 if stat.S_IFMT(node.mode) == gone.kind:
                     entry = folder.entries[key] = gone._replace(size_bytes=node.size_bytes, inos=(node.ino,))
