@@ -200,10 +200,11 @@ class Programs:
     def library_changed(self) -> None:
         before, self.expected = self.expected, oracle(self.homes.carol)
         for path in before.keys() & self.expected.keys():
-            joining = self.expected[path].spellings - before[path].spellings
-            is_displaced = bool(self.expected[path].files) != bool(before[path].files)
-            names = {name for name, _ in joining} | ({self.expected[path].name} if is_displaced else set())
-            if names - {before[path].name}:
+            old, new = before[path], self.expected[path]
+            names = {name for name, _ in new.spellings - old.spellings}
+            if new.files and new.files[0].ino not in [file.ino for file in old.files]:
+                names.add(new.name)
+            if names - {old.name}:
                 self.homes.federation.clock.advance(merged.REREAD_SECONDS)  # another spelling may take so long to show
         self.held.update(*self.folders())
         for path, (_, _, owed) in list(self.listings.items()):
@@ -350,7 +351,7 @@ class Programs:
             note_change(database)
 
 
-@pytest.mark.parametrize("seed", seeds(2, 4, more=[315, 345]))
+@pytest.mark.parametrize("seed", seeds(2, 4, more=[315, 345, 485]))
 async def test_a_merged_mount_shows_what_the_guide_says(
     homes: Homes, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
