@@ -27,7 +27,6 @@ from collective.mount.library_interface import ListedNode, Names
 LISTING_BATCH = 1000
 ONE_PAGE = 64  # entries
 MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
-MOST_IN_FIRST_REPLY = 128  # some programs only ask whether a folder is empty
 WITH_ATTRIBUTES = MAXIMUM_CACHED
 """The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
 change, and a program that lists names alone would wait four times as long for the rest. One that asks for attributes

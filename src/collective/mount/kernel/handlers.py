@@ -28,7 +28,7 @@ from collective.core.errors import CollectiveError, Misconfigured, NotFound, cod
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import FileSystem
-from collective.mount.files.listings import MOST_IN_FIRST_REPLY, MOST_IN_REPLY
+from collective.mount.files.listings import MOST_IN_REPLY
 from collective.mount.files.open_files import OpenedFile
 from collective.mount.kernel.deadlines import Deadlines
 from collective.mount.kernel.direct_io import DirectIo
@@ -301,7 +301,7 @@ class Operations(pyfuse3.Operations):
         fill: Callable[[pyfuse3.EntryAttributes, Any], pyfuse3.EntryAttributes]
         fill = self._name_alone.fill if names_alone else self._fill
         reads_on = self._listings.reads_on(fh, start_id)  # after seekdir a program may want only one entry
-        most, is_full = MOST_IN_REPLY if start_id else MOST_IN_FIRST_REPLY, False
+        is_full = False
         while not is_full and (entries := self._listings.readdir(fh, position, names_alone=names_alone)):
             added = 0
             for position, name, node in entries:
@@ -309,7 +309,7 @@ class Operations(pyfuse3.Operations):
                     break
                 added += 1
             sent += entries[:added]
-            is_full = added < len(entries) or not reads_on or len(sent) >= most
+            is_full = added < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
         self._listings.note_listed(fh, start_id, sent, names_alone=names_alone)
 
     @_in_time
