@@ -8,13 +8,13 @@ import time
 
 from collective.catalog import Reader
 from collective.core.clock import Clock
+from collective.mount.changes.store_rules import COUNT_SHARE
 from collective.mount.library_interface import Space
-
-COUNT_SHARE = 0.02  # of a core, at most: Samba and media servers ask all the time, and 200,000 files take 90 ms
 
 
 class ReadOnlySpace:
-    """The longer a count takes, the longer it stands."""
+    """Caches the total, so that counting takes at most `COUNT_SHARE` of a core: Samba and media servers ask all the
+    time, and 200,000 files take 90 ms."""
 
     def __init__(self, reader: Reader, clock: Clock) -> None:
         self._reader = reader
