@@ -249,7 +249,7 @@ async def test_files_that_are_written_in_turn_are_not_sent_after_each_round(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The uploads would make the next round longer still."""
-    monkeypatch.setattr(send_timing, "PAUSED_PER_SECOND", 1)
+    monkeypatch.setattr(send_timing, "IDLE_SECONDS_PER_FILE", 1.0)
     async with mounted(world, may_rest=True) as mount:
         numbers = [mount.create(b"part %d" % index) for index in range(5)]
 

@@ -88,7 +88,8 @@ def status(show_connections: bool) -> None:
 
 
 def _mount_line(mount: dict[str, Any]) -> str:
-    waiting = "changes on the way" if mount["pending"] else "everything handed over"  # it counts journal records
+    # no number: `pending` counts journal records, of which one file has thousands
+    waiting = "changes on the way" if mount["pending"] else "everything handed over"
     trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
     return f"mount {mount['directory']}  {waiting}{trouble}"
 

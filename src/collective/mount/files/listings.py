@@ -103,7 +103,7 @@ class Listings:
         self._under_way: dict[int, DirectoryHandle] = {}  # of those, the ones that are read and not at their end
         self._sent_alone: dict[Entry, DirectoryHandle] = {}
         self._cached = BoundedMap[int, CachedListing](MOST_CACHED_LISTINGS)
-        self._unfinished = BoundedMap[int, DirectoryHandle](MOST_UNFINISHED)  # by ino: of its latest listing
+        self._unfinished = BoundedMap[int, DirectoryHandle](MOST_UNFINISHED)  # the latest listing, by directory
         self._idle = IdleTimer(UNFINISHED_SECONDS, self._unfinished.clear)
 
     def open(self, directory: Node) -> int:
@@ -123,7 +123,7 @@ class Listings:
         With `names_alone` it does not, and a node has a number and a type alone.
         """
         handle = self.handles[number]
-        if not (position and handle.is_begun):
+        if not position or not handle.is_begun:
             self._begin(handle, continues=position > len(SELF_AND_PARENT))
         if not position:
             handle.names.clear()
@@ -137,7 +137,7 @@ class Listings:
             nodes = handle.node, self._view.get(own if own == self._root_ino else self._view.parent(own))
             return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
         position -= len(SELF_AND_PARENT)
-        while len(handle.names) < position:  # of a listing that is forgotten
+        while len(handle.names) < position:  # no earlier listing reaches so far: count the names again
             if not self._entries_after(handle, len(handle.names), LISTING_BATCH, self._list_names):
                 return ()
         reads_on = position == max(0, handle.reached - len(SELF_AND_PARENT))
@@ -151,7 +151,8 @@ class Listings:
         ]
 
     def _begin(self, handle: DirectoryHandle, *, continues: bool) -> None:
-        """Make it the directory's latest listing. An older one lacks names that a later reader must get."""
+        """Register a handle as the directory's latest listing; if it `continues`, with the positions of the one before.
+        Only the latest is kept: an older one lacks names that were made since, which a later reader must get."""
         if continues and (earlier := self._unfinished.get(handle.node.ino)) is not None:
             handle.names = earlier.names if earlier.is_closed else earlier.names.copy()
             handle.sent = earlier.sent

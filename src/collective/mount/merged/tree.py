@@ -318,6 +318,7 @@ class MergedTree:
         while above in self._places:
             above, key = self._places[above]
             if above in self._folders and self._folders[above].is_large:
+                # the key may differ from the spelling of a folder that has come back, so that takes a whole reread
                 await self.prepare(above, key if key in self._folders[above].entries else b"")
                 break
         known = self._folders.get(ino)

@@ -29,7 +29,7 @@ from collective.mount.writeback.dirty_files import DirtyFile
 
 IDLE_SECONDS = 0.5  # after so long no program is in the middle of a change of a file that is open
 LEFT_SECONDS = 5.0  # … nor will go on with a database whose journal it closed
-PAUSED_PER_SECOND = 100  # open files that are sent for a pause: one of many that are written in turn pauses for longer
+IDLE_SECONDS_PER_FILE = 0.01  # with many open files: one that only waits for its turn is not idle
 STEP_SECONDS = 1.0  # between two contents of a file that stays open: each is an entry that every home keeps
 FOLLOWED_SECONDS = 5.0  # between two contents of a stream
 FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # what the parts of its chunks may cost
@@ -86,7 +86,7 @@ class SendTiming:
             return not file.writers and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
         is_stream = is_large and file.provisional and file.only_grew and not (file.in_place or file.may_be_complete)
-        idle_seconds = max(STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS, open_files / PAUSED_PER_SECOND)
+        idle_seconds = max(STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS, open_files * IDLE_SECONDS_PER_FILE)
         paused = not file.writers or now >= file.touched + idle_seconds
         return (paused or now >= file.unsent_since + LONGEST_SECONDS) and self.is_due_while_open(file, now)
 

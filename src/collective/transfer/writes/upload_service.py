@@ -27,7 +27,7 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
 LEVEL_LOCAL, LEVEL_TWO = "local", "two"
-MOUNT_SECONDS = 8.0  # for the nodes to answer; after 10 a mount gives up, and blames this coordinator
+MOUNT_SECONDS = 8.0  # a mount's upload waits so long for the nodes; its call to this coordinator times out at 10
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
 ROOM_SECONDS = 4.0  # for a full host to make room by deletion; it gets four offers meanwhile
 
