@@ -73,6 +73,17 @@ async def test_a_killed_mount_may_have_left_more_than_it_said(tmp_path: Path) ->
     await journal.close()
 
 
+async def test_the_journal_records_that_an_older_mount_counts_are_not_taken_for_changes(tmp_path: Path) -> None:
+    folder, journal = await open_journal(tmp_path)
+    journal.append_operation(STORE, feed_pb2.TreeOperation())
+    record = UnsentRecord(folder.path, "/mnt/library")
+    record.note(899, 5, [FILM] * 100, 7_000)
+    record.write()
+    assert [one.changes for one in read_unsent(tmp_path)] == [100]
+    await journal.close()
+    folder.release()
+
+
 def test_a_request_to_discard_ends_with_its_command(tmp_path: Path) -> None:
     record, request = UnsentRecord(tmp_path, "/mnt/library"), tmp_path / "discard-7"
     record.note(1, 5, [replace(FILM, number=7)], 0)

@@ -200,6 +200,8 @@ def test_a_file_dated_in_the_future_is_not_the_newest_backup(federation: TestFed
 def test_changes_that_wait_are_not_said_to_have_copies() -> None:
     report = {"findings": [], "healthy": True, "available": True, "pending": [{"changes": 3}]}
     assert summary(report).endswith("its copies, apart from 3 changes that only this home has.")
+    for state, words in ("waiting", "100 changes"), ("unsent", "100 or more changes"):
+        assert words in summary(report | {"pending": [{"changes": 100, "state": state}]})
 
 
 def test_availability_counts_what_was_looked_at_and_survives_a_restart() -> None:

@@ -607,6 +607,26 @@ def test_unsent_changes_stay_listed_while_another_process_takes_the_journal(alic
         os.kill(node, signal.SIGCONT)
 
 
+@pytest.mark.long
+def test_a_long_backlog_is_shown_as_100_or_more_changes(alice: Home, tmp_path: Path) -> None:
+    """The journal has several records for each of these files."""
+    top = mounted(alice, tmp_path / "one")
+    os.kill(node := alice.node_pid(), signal.SIGSTOP)
+    try:
+        for number in range(150):
+            (top / str(number)).write_bytes(os.urandom(50_000))
+        wait_for(lambda: count_unsent(alice.path / "mounts") >= 100, "the mount to list the files")
+        assert json.loads(alice.ok("pending", "--json").out)["on_the_way"] == 100
+        assert "100 or more changes of mounts on the way" in alice.ok("pending").out
+        assert "100 or more changes made in this home's mounts" in alice.run("federation", "leave").out
+        assert "100 or more changes in all" in alice.ok("umount", top.parent).err
+        status = alice.run("status").out
+        assert "100 or more changes (" in status
+        assert "100 or more changes unsent" in status
+    finally:
+        os.kill(node, signal.SIGCONT)
+
+
 def only_child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 

@@ -21,6 +21,7 @@ from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
+from collective.core.unsent_count import format_unsent
 from collective.net.methods import Caller
 from collective.wire import control_pb2
 
@@ -95,7 +96,7 @@ class LeaveService:
             changes = format_count(count, "change")
             yield f"refused by {member_identity(owner)}, and in no other home: {changes}; see `collective pending`"
         if unsent := self.unsent():
-            yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"
+            yield f"in no other home, until you come back: {format_unsent(unsent)} made in this home's mounts"
         yield from self.unreadable_notes()
         if holds_root(self.catalog):
             deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""

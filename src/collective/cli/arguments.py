@@ -16,7 +16,8 @@ from collective.core.address import path_and_owner
 from collective.core.errors import Refused
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_size
+from collective.core.unsent_count import LISTED_CHANGES, format_unsent
 from collective.daemon.home_folder import HomeFolder, default_home
 
 if TYPE_CHECKING:
@@ -107,9 +108,10 @@ def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
         size = f"  {format_size(one.size_bytes)}" if one.size_bytes else ""
         path = with_owner(shown_name(one.path.encode()), one.owner)
         yield f"{one.number or ''}  unsent  {one.change:<8} {path}{size}  {one.reason}".rstrip()
-    more = journal.changes - len(journal.listed)
-    if more > 0 or not journal.changes:
-        yield f"  unsent  {format_count(more, 'more change') if more > 0 else 'changes that are not counted yet'}"
+    if not journal.changes:
+        yield "  unsent  changes that are not counted yet"
+    elif journal.changes >= LISTED_CHANGES:
+        yield f"  unsent  {format_unsent(journal.changes)} in all; only the first {LISTED_CHANGES} are listed"
     reason = "" if any(one.reason == journal.reason for one in journal.listed) else f"{journal.reason}; "
     yield f"    {reason}{journal.hint or 'they are sent as soon as that is possible'}"
 

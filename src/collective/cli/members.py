@@ -10,7 +10,7 @@ from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
 from collective.core.errors import Refused
-from collective.core.sizes import format_count
+from collective.core.unsent_count import format_unsent
 from collective.daemon.unsent_changes import count_unsent
 from collective.mount.journal.directory import unreadable_notes
 from collective.wire import control_pb2, feed_pb2
@@ -80,7 +80,7 @@ def purge(member: str, yes: bool) -> None:
     reply.means.extend(unreadable_notes(current_folder().mounts))
     if unsent:
         reply.means.append(
-            f"this home's mounts have {format_count(unsent, 'unsent change')}; any in that member's DataStores cannot"
+            f"this home's mounts have {format_unsent(unsent, 'unsent change')}; any in that member's DataStores cannot"
             " be read after a purge: see `collective pending`"
         )
     print_result({"member": reply.member, "purged": yes, "means": list(reply.means)})

@@ -24,6 +24,7 @@ from collective.cli.report_text import (
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
+from collective.core.unsent_count import format_unsent
 from collective.daemon.runtime import run
 from collective.health.finding import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
@@ -81,7 +82,7 @@ def status(show_connections: bool) -> None:
             say(f"    reads from {member} over {shown}")
     for row in document["pending"]:
         reason = f": {row['reason']}" if row["reason"] else ""
-        changes = format_count(row["changes"], "change")
+        changes = (format_unsent if row["state"] == "unsent" else format_count)(row["changes"], "change")
         say(f"  pending {row['owner']}  {changes} {row['state']}{reason}  ({row['mend']})")
     for row in document["conflicts"][:CONFLICTS_SHOWN]:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")

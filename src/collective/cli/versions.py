@@ -25,6 +25,7 @@ from collective.cli.printing import fields_of, json_option, note, print_result, 
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
+from collective.core.unsent_count import format_unsent
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
@@ -184,7 +185,7 @@ def pending(
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
-        on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
+        on_the_way = f" {format_unsent(under_way)} of mounts on the way." if under_way else ""
         verdict = "Whether anything is held up is not known." if unreadable else "Nothing is held up."
         say("Nothing would be discarded." if discarded else verdict + on_the_way)
     check_journal_disk(home.mounts)

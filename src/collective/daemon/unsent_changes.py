@@ -22,12 +22,12 @@ from collective.core.errors import Unreachable
 from collective.core.file_locks import is_locked, locked_file
 from collective.core.file_lookup import exists
 from collective.core.processes import process_start
+from collective.core.unsent_count import LISTED_CHANGES
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
 from collective.mount.writeback.described import ChangeDescription
 
 FILE = "unsent.json"
-LISTED_CHANGES = 100  # of one journal; the others are counted
 DISCARD_SECONDS = 10.0  # a journal's process looks once a second, and may just be starting
 POLL_SECONDS = 0.1
 FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
@@ -38,8 +38,8 @@ class UnsentJournal:
     """What one journal holds that the library does not show.
 
     `directory`: where its mount is or was, "" when that is not known. `mounted`: the mount runs; else the coordinator
-    sends what it left. `changes`: 0 of a mount that was killed before it could count them. `since_milliseconds`: since
-    1970, when they began to be held up. `listed`: the first of them.
+    sends what it left. `changes`: counted up to LISTED_CHANGES; 0 of a mount that was killed before it could count
+    them. `since_milliseconds`: since 1970, when they began to be held up. `listed`: the first of them.
     """
 
     directory: str = ""
@@ -131,7 +131,7 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
 
 
 def count_unsent(mounts: Path) -> int:
-    """How many changes they hold; one of a journal whose mount could not count them."""
+    """How many changes they hold, for `format_unsent`; one of a journal whose mount could not count them."""
     return sum(journal.changes or 1 for journal in read_unsent(mounts))
 
 
@@ -185,6 +185,7 @@ def _read(path: Path) -> UnsentJournal | None:
     try:
         document = json.loads(path.read_text())
         del document["pid"], document["started"]  # for older programs
+        document["changes"] = min(document["changes"], LISTED_CHANGES)  # beyond it, those count journal records
         listed = [ChangeDescription(**row) for row in document.pop("listed")]
         return UnsentJournal(**document, listed=listed)
     except (OSError, ValueError, KeyError, TypeError):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Self
 
 from collective.core.sizes import format_count
+from collective.core.unsent_count import format_unsent
 
 CHECKING = "copies-checked"  # the kind of a problem that may be none: copies are being compared with the disks
 MEMBER_NODE_DOWN = "member-node-down"  # a storage node of another home
@@ -77,7 +78,8 @@ def summary(report: Mapping[str, Any]) -> str:
     kinds = {finding.get("kind") for finding in report["findings"]}
     copies = "every file has its copies" if report["healthy"] else "some files lack copies"
     if report["healthy"] and (waiting := sum(row["changes"] for row in report.get("pending", ()))):
-        copies += f", apart from {format_count(waiting, 'change')} that only this home has"
+        words = format_unsent if any(row.get("state") == "unsent" for row in report["pending"]) else format_count
+        copies += f", apart from {words(waiting, 'change')} that only this home has"
     if CHECKING in kinds:
         copies = "copies are being checked"
     match exit_code(report):

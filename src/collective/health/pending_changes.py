@@ -11,6 +11,7 @@ from collective.catalog import Catalog
 from collective.catalog.commit import outbox
 from collective.catalog.commit.conflicts import list_conflicts
 from collective.core.sizes import format_count, format_size
+from collective.core.unsent_count import format_unsent
 from collective.health.finding import Finding
 
 CONFLICT_SECONDS = 86400.0  # a conflict is a finding for a day, and is listed for longer
@@ -123,11 +124,7 @@ class ChangesReport:
 
 
 def _journal_finding(journal: UnsentJournal) -> Finding:
-    what = (
-        f"{format_count(journal.changes, 'change')} ({format_size(journal.size_bytes)})"
-        if journal.changes
-        else "changes"
-    )
+    what = f"{format_unsent(journal.changes)} ({format_size(journal.size_bytes)})" if journal.changes else "changes"
     where = f" at {journal.directory}" if journal.directory else ""
     verb = {0: "may not be", 1: "is not"}.get(journal.changes, "are not")
     return Finding(

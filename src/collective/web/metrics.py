@@ -21,6 +21,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from collective.core.unsent_count import LISTED_CHANGES
 from collective.net.paths.choice import PathView
 from collective.net.paths.connector import indirect_kind
 from collective.transfer.peers.answer_times import BOUNDS_SECONDS, PathTimes
@@ -135,7 +136,8 @@ def _home(report: Report) -> Iterator[Metric]:
     waiting: Counter[tuple[str, str]] = Counter()
     for row in report["pending"]:  # each mount has a row of its own
         waiting[row["owner"], row["state"]] += row["changes"]
-    yield _gauge("pending_changes", "Changes of this home that are not settled", ("owner", "state"), waiting.items())
+    meaning = f"Changes of this home that are not settled; unsent ones count up to {LISTED_CHANGES} for each mount"
+    yield _gauge("pending_changes", meaning, ("owner", "state"), waiting.items())
 
 
 def _nodes(report: Report) -> Iterator[Metric]:

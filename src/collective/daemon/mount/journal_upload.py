@@ -14,11 +14,12 @@ from collective.chunks.disk import BOOT_ID
 from collective.core.clock import Clock
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
+from collective.core.unsent_count import LISTED_CHANGES
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import LogObserver
-from collective.daemon.unsent_changes import LISTED_CHANGES, UnsentRecord
+from collective.daemon.unsent_changes import UnsentRecord
 from collective.mount.coordinator_interface import Author
 from collective.mount.journal.directory import JournalFolder, unfinished_journals
 from collective.mount.journal.journal import Journal
@@ -118,8 +119,7 @@ async def _writing(
 
     def note() -> None:
         listed = writer.unsent(LISTED_CHANGES)
-        changes = len(listed) if len(listed) < LISTED_CHANGES else journal.unsettled_count
-        record.note(changes, journal.live_bytes if changes else 0, listed, int(clock.wall() * 1000))
+        record.note(len(listed), journal.live_bytes if listed else 0, listed, int(clock.wall() * 1000))
 
     async def repeat() -> None:
         while True:

@@ -1,0 +1,12 @@
+"""How many changes a mount has not sent. It counts them once a second, so only as far as it lists them."""
+
+from __future__ import annotations
+
+from collective.core.sizes import format_count
+
+LISTED_CHANGES = 100  # of one journal
+
+
+def format_unsent(count: int, noun: str = "change") -> str:
+    """For people, of one journal's count or a sum that includes some: `99 changes`, `100 or more changes`."""
+    return format_count(count, noun if count < LISTED_CHANGES else f"or more {noun}")
