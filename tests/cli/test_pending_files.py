@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
@@ -14,8 +14,9 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put, put_
 from support.memory import tmp_path as tmp_path
 from support.writing import REFUSAL
 
-from collective.catalog import datastores, holdings
+from collective.catalog import DataStore, Reader, datastores, holdings
 from collective.catalog.commit import outbox
+from collective.catalog.commit.queued_files import QueuedLinks
 from collective.catalog.rights import revoke
 from collective.cli import enroll, members, status, versions
 from collective.core.address import FederatedAddress
@@ -179,6 +180,77 @@ async def test_a_damaged_journal_is_reported_and_left_as_it_is(
     segment.write_bytes(damaged := segment.read_bytes().replace(b"x" * 50, b"y" * 50, 1))
     assert (await save(tmp_path))[1] == [failed]
     assert segment.read_bytes() == damaged
+
+
+def after_reading_the_queue(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object]) -> None:
+    targets = save_pending._targets
+
+    def changing(*arguments: Any) -> Iterator[Any]:
+        found = list(targets(*arguments))
+        change()
+        yield from found
+
+    monkeypatch.setattr(save_pending, "_targets", changing)
+
+
+@pytest.mark.usefixtures("journal")
+async def test_a_file_that_is_committed_meanwhile_is_left_out_and_a_retried_one_is_saved(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit() -> None:
+        outbox.retry_refused(world.bob.writer)
+        (first,) = outbox.queued_batch(world.bob.writer, world.store, 1)
+        outbox.note_outcomes(world.bob.writer, [first.number], [outbox.Outcome(outcome=submit_pb2.APPLIED)], now=0.0)
+
+    world.create(100, b"committed", inline=b"A")
+    world.create(101, b"retried", inline=b"B")
+    after_reading_the_queue(monkeypatch, commit)
+    assert await save(tmp_path) == ({"retried": b"B"}, [])
+
+
+@pytest.mark.usefixtures("journal")
+async def test_a_failed_fetch_counts_unless_the_file_is_in_the_owners_feed_by_then(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An answer alone is not enough: the owner may be lost before its entry arrives."""
+
+    async def fetch(*arguments: Any, **options: Any) -> None:
+        world.bob.writer.database.execute("UPDATE staged SET state = ?", outbox.DONE)
+        raise Refused("no READ")
+
+    for inode, name, version in (100, b"answered", b"v" * 16), (101, b"committed", world.hers):
+        create = {"inode": inode, "parent": 1, "name": name, "mode": 0o100644, "content": {"version_id": version}}
+        world.refuse(feed_pb2.Layout(version_id=version), create=create)
+    monkeypatch.setattr(save_pending, "fetch_file", fetch)
+    assert await save(tmp_path) == ({}, ["answered"])
+
+
+@pytest.mark.usefixtures("journal")
+async def test_a_discard_meanwhile_fails_a_file_only_if_an_earlier_content_stays_queued(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.create(100, b"stays", inline=b"old")
+    world.refuse(set_content={"inode": 100, "content": {"inline": b"new"}})
+    world.create(101, b"discarded", inline=b"B")
+    after_reading_the_queue(monkeypatch, lambda: outbox.discard(world.bob.writer, [2, 3]))
+    assert await save(tmp_path) == ({}, ["stays"])
+
+
+@pytest.mark.usefixtures("journal")
+async def test_a_file_that_an_adoption_moves_to_a_queue_that_was_read_already_is_saved(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_and_move(reader: Reader, store: DataStore) -> QueuedLinks:
+        queued = QueuedLinks(reader, store)
+        world.bob.writer.database.execute("UPDATE staged SET feed_id = ?", store.feed_id)
+        return queued
+
+    datastores.create_datastore(world.bob.writer, b"/adopter", 0, 1, {})
+    world.store = world.bob.reader.datastores()[-1].feed_id
+    world.create(100, b"text", inline=b"A")
+    monkeypatch.setattr(save_pending, "QueuedLinks", read_and_move)
+    saved, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
+    assert (saved, failures.errors) == (1, [])
 
 
 async def test_only_its_writer_opens_a_queued_version_without_read_and_no_committed_one(world: World) -> None:

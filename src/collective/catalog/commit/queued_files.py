@@ -29,14 +29,13 @@ class QueuedFiles:
         self._reader = reader
         self._store = store
         self._places: dict[int, tuple[int, bytes]] = {}  # by inode: its last folder and name
-        self._written: dict[int, tuple[int, int]] = {}  # by inode: the row with its last content, and its mtime
         self._inodes: dict[bytes, int] = {}  # by the versions that the queue brings
         query = "SELECT number, operation FROM staged WHERE +feed_id = ? AND number <= ? AND number > ? ORDER BY number"
         for rows in reader.database.batches(query, store.feed_id, up_to, after=(0,), size=ROWS_PER_LOOK):
-            for number, raw in rows:
+            for _, raw in rows:
                 change = submit_pb2.StagedOperation.FromString(raw)
                 self.note_place(change.operation)
-                self._note_content(number, change)
+                self._note_content(change)
 
     def note_place(self, operation: feed_pb2.TreeOperation) -> None:
         """Follow the names that a later change gives."""
@@ -53,18 +52,9 @@ class QueuedFiles:
     def _give(self, number: int, place: tuple[int, bytes]) -> None:
         self._places[number] = place
 
-    def _note_content(self, number: int, change: submit_pb2.StagedOperation) -> None:
-        operation, attributes = change.operation, change.operation.set_attributes
-        if attributes.inode in self._written and attributes.HasField("mtime_nanoseconds"):
-            self._written[attributes.inode] = self._written[attributes.inode][0], attributes.mtime_nanoseconds
-        if not (operation.HasField("set_content") or stat.S_ISREG(operation.create.mode)):
-            return
-        write = operation.create if operation.HasField("create") else operation.set_content
-        if change.HasField("layout"):
+    def _note_content(self, change: submit_pb2.StagedOperation) -> None:
+        if change.HasField("layout") and (write := _write_in(change.operation)):
             self._inodes[change.layout.version_id] = write.inode
-        if not write.content.version_id or write.content.version_id in self._inodes:  # else a copy of a committed file
-            mtime_ns = write.mtime_nanoseconds if write.HasField("mtime_nanoseconds") else operation.time_nanoseconds
-            self._written[write.inode] = number, mtime_ns
 
     def names_of(self, number: int) -> Sequence[bytes]:
         """From the DataStore's top to an inode that a queued change names. They are not validated."""
@@ -77,25 +67,16 @@ class QueuedFiles:
         """None unless a queued change brings that version."""
         return self.path_of(self._store, self._inodes[version_id]) if version_id in self._inodes else None
 
-    def files(self) -> Iterator[Node]:
-        """The last written first; with number and mtime, and a mode for the user alone."""
-        for inode in sorted(self._written, key=self._written.__getitem__, reverse=True):
-            yield _FILE._replace(number=inode, mtime_ns=self._written[inode][1])
-
-    def content(self, node: Node) -> Inline | VersionReference:
-        """Raises: NotFound."""
-        query = "SELECT operation FROM staged WHERE number = ?"
-        if (raw := self._reader.database.value(query, self._written[node.number][0])) is None:
-            raise NotFound("it was committed, retried or discarded meanwhile")
-        return content_in(self._store.feed_id, content_of(submit_pb2.StagedOperation.FromString(raw).operation))
-
 
 class QueuedLinks(QueuedFiles):
-    """Also follows which names each file keeps. That takes more memory for each, which a coordinator is spared."""
+    """Also follows each file's contents, and which names it keeps. That takes more memory for each, which a coordinator
+    is spared. Changes are looked up by id, since a retry or an adoption renumbers their rows."""
 
     def __init__(self, reader: Reader, store: DataStore) -> None:
         self._given: dict[int, list[tuple[int, bytes]]] = {}  # by inode: each folder and name that it got
         self._entries: dict[tuple[int, bytes], int] = {}  # by folder and name: its last inode, 0 if removed
+        self._writes: dict[int, list[tuple[str, bytes]]] = {}  # by inode, last written last: its contents' change ids
+        self._mtimes_ns: dict[int, int] = {}  # by inode
         super().__init__(reader, store)
 
     def note_place(self, operation: feed_pb2.TreeOperation) -> None:
@@ -110,6 +91,48 @@ class QueuedLinks(QueuedFiles):
         self._places[number], self._entries[place] = place, number
         self._given.setdefault(number, []).append(place)
 
+    def _note_content(self, change: submit_pb2.StagedOperation) -> None:
+        super()._note_content(change)
+        operation, attributes = change.operation, change.operation.set_attributes
+        if attributes.inode in self._writes and attributes.HasField("mtime_nanoseconds"):
+            self._mtimes_ns[attributes.inode] = attributes.mtime_nanoseconds
+        if not (write := _write_in(operation)):
+            return
+        if not write.content.version_id or write.content.version_id in self._inodes:  # else a copy of a committed file
+            self._writes[write.inode] = self._writes.pop(write.inode, [])
+            self._writes[write.inode].append((operation.id.writer, operation.id.random))
+            mtime_ns = write.mtime_nanoseconds if write.HasField("mtime_nanoseconds") else operation.time_nanoseconds
+            self._mtimes_ns[write.inode] = mtime_ns
+
+    def files(self) -> Iterator[Node]:
+        """The last written first; with number and mtime, and a mode for the user alone."""
+        for inode in reversed(self._writes):
+            yield _FILE._replace(number=inode, mtime_ns=self._mtimes_ns[inode])
+
+    def content(self, node: Node) -> Inline | VersionReference:
+        """Raises: NotFound."""
+        if (row := self._row(self._writes[node.number][-1])) is None:
+            raise NotFound("its last change has left the queue meanwhile", "repeat the command")
+        return row[1]
+
+    def is_only_queued(self, node: Node) -> bool:
+        """Whether the queue still has a content of the file, and the last that it has is not in the owner's feed here.
+
+        Without READ the row of a committed change can stay, since its entry is not opened.
+        """
+        for state, content in filter(None, map(self._row, reversed(self._writes[node.number]))):
+            if state != "done" or isinstance(content, Inline):
+                return True
+            return not self._reader.has_version(content.store_id, content.version_id)
+        return False
+
+    def _row(self, change_id: tuple[str, bytes]) -> tuple[str, Inline | VersionReference] | None:
+        """The state and the content of a change; None once it is committed or discarded."""
+        query = "SELECT state, feed_id, operation FROM staged WHERE writer = ? AND random = ?"
+        if (row := self._reader.database.row(query, *change_id)) is None:
+            return None
+        return row[0], content_in(row[1], content_of(submit_pb2.StagedOperation.FromString(row[2]).operation))
+
     def final_names(self, number: int) -> tuple[Sequence[bytes], bool]:
         """As `names_of`, by a link that the inode keeps if there is one; and whether another has taken that name."""
         tree = self._reader.tree.committed()
@@ -119,3 +142,10 @@ class QueuedLinks(QueuedFiles):
             if self._entries.get(place, number) == number:
                 return tree.last_names(self._store, number, ChainMap({number: place}, self._places)), False
         return self.names_of(number), bool(places and self._entries[places[0]])
+
+
+def _write_in(operation: feed_pb2.TreeOperation) -> feed_pb2.Create | feed_pb2.SetContent | None:
+    """The part that gives a regular file its content."""
+    if operation.HasField("set_content"):
+        return operation.set_content
+    return operation.create if stat.S_ISREG(operation.create.mode) else None

@@ -16,7 +16,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from collective.catalog import Inline, Node
-from collective.catalog.commit.queued_files import QueuedFiles
+from collective.catalog.commit.queued_files import QueuedLinks
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.address import MAX_NAME_BYTES
@@ -43,7 +43,7 @@ FileTree = JoinedTree | PastTree
 
 async def fetch_file(
     fetcher: Fetcher,
-    tree: FileTree | QueuedFiles,
+    tree: FileTree | QueuedLinks,
     node: Node,
     target: Path,
     xattrs: Mapping[bytes, bytes],

@@ -31,8 +31,8 @@ from collective.mount.writeback.uploads import FrozenBytes, UploadPacer
 from collective.transfer.version_stream import write_all
 
 JOURNAL_ATTEMPTS = 5  # a running mount may be in the middle of a record
-Save = Callable[[Path, Container[Path]], Awaitable[None]]
-"""Writes one file to a target; its partial file replaces none of the other targets."""
+Save = Callable[[Path, Container[Path]], Awaitable[bool]]
+"""Writes one file to a target; its partial file replaces none of the other targets. False: it has left the queue."""
 
 
 async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Failures]:
@@ -48,8 +48,8 @@ async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Fai
         async with open_read_side(home, clock) as side:
             for save, target in _targets(_files(side, journals), folder, failures):
                 with failures.catching(target):
-                    await save(target, saved)
-                    saved.add(target)
+                    if await save(target, saved):
+                        saved.add(target)
     with writing_to(folder):  # the user may discard the changes next
         for inner, _, _ in os.walk(folder):
             sync_folder(Path(inner))
@@ -71,8 +71,9 @@ def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
 
 def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes], bool]]:
     """Each with the names of its path, and whether another file has replaced it; the last written first."""
-    tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
-    queues = {store_id: QueuedLinks(side.reader, side.reader.store(store_id)) for store_id in tops}
+    with side.reader.database.read_transaction():  # an adoption moves changes from one queue to another
+        tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
+        queues = {store_id: QueuedLinks(side.reader, side.reader.store(store_id)) for store_id in tops}
 
     def names(store_id: bytes, number: int) -> tuple[Sequence[bytes], bool]:
         if store_id not in tops:
@@ -90,22 +91,29 @@ def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tupl
             yield partial(_save_unsent, side, journal, file), *names(*key)
     for store_id, queued in queues.items():
         for node in queued.files():
-            with suppress(NotFound):  # saving it reports that
+            with suppress(NotFound):  # saving it decides whether that is a failure
                 if (key := (store_id, node.number)) in bases and bases[key] == queued.content(node):
                     continue
             yield partial(_save_queued, side, queued, node), *names(*key)
 
 
-async def _save_queued(side: ReadSide, queued: QueuedLinks, node: Node, target: Path, taken: Container[Path]) -> None:
+async def _save_queued(side: ReadSide, queued: QueuedLinks, node: Node, target: Path, taken: Container[Path]) -> bool:
+    if not queued.is_only_queued(node):
+        return False
     try:
         await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, taken=taken)
-    except Refused:  # the fetcher blames any failure on a missing READ, which these files do not need
-        raise Unreachable("this home did not give its content", "start its coordinator and nodes") from None
+    except CollectiveError as error:
+        if not queued.is_only_queued(node):
+            return False
+        if isinstance(error, Refused):  # the fetcher blames any failure on missing READ, which these files do not need
+            raise Unreachable("this home did not give its content", "start its coordinator and nodes") from None
+        raise
+    return True
 
 
 async def _save_unsent(
     side: ReadSide, journal: JournalSnapshot, file: DirtyFile, target: Path, taken: Container[Path]
-) -> None:
+) -> bool:
     unpaced = UploadPacer(lambda: True)
     content = FrozenBytes(
         file, journal.read_many, lambda base: side.fetcher.open(adopted_version(side.reader, base)), unpaced
@@ -120,6 +128,7 @@ async def _save_unsent(
         os.ftruncate(descriptor, file.size_bytes)
         if_supported(lambda: os.utime(descriptor, ns=(file.mtime_ns, file.mtime_ns)))
         os.fsync(descriptor)
+    return True
 
 
 def _targets(
