@@ -6,6 +6,7 @@ import asyncio
 import errno
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pyfuse3
 import pytest
@@ -18,7 +19,7 @@ from collective.mount.settings import MountSettings
 
 def handlers(seconds: float) -> Operations:
     """Whose `fsync` awaits what it is given in place of a handle."""
-    files = SimpleNamespace(root_ino=1, listings=None, fsync=lambda work: work)
+    files = SimpleNamespace(root_ino=1, listings=Mock(), fsync=lambda work: work)
     return Operations(files, MountSettings(Path(), deadline_seconds=seconds), SILENT)
 
 

@@ -21,6 +21,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pyfuse3
 import pytest
@@ -28,7 +29,7 @@ from memory_library import MTIME, ROOT_INO, MemoryNames, MemorySource, MemorySou
 from support import fork_server
 
 from collective.core.backoff import Backoff
-from collective.core.errors import Conflict, Corrupt, Misconfigured, Unreachable
+from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused, Unreachable
 from collective.core.sizes import KIB, MIB
 from collective.mount.files import listings
 from collective.mount.kernel.mount_point import clean_stale, find_mount, unmount
@@ -374,6 +375,18 @@ async def test_of_a_very_large_folder_the_kernel_keeps_the_first_names(
     async with mounted() as directory:
         assert await away(sizes, directory) == {1, 2}
         assert 0 < len(looked_up) < 2500
+
+
+async def test_a_listing_without_attributes_reports_a_failure(
+    mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listings, "WITH_ATTRIBUTES", 0)
+    names.make_file(b"film", b"1")
+    async with mounted() as directory:
+        opened = await away(os.open, directory, os.O_RDONLY)
+        monkeypatch.setattr(names, "list", Mock(side_effect=Refused("READ was revoked")))
+        assert await errno_of(partial(os.listdir, opened)) == errno.EACCES
+        await away(os.close, opened)
 
 
 async def test_a_repeated_listing_comes_from_memory_until_something_changes(

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from random import Random
 from unittest.mock import Mock
 
+import kernel_listing
 import pytest
 from support.catalogs import commit_path, operation_id, put
 from support.seeds import seeds
@@ -237,6 +238,8 @@ class Programs:
         alone = self.files.listings.readdir(handle, 2, names_alone=True)
         assert [one.ino for *_, one in alone] == [one.ino for *_, one in entries]
         self.files.listings.releasedir(handle)
+        repeated = kernel_listing.listed(self.files, ino, 100)[2:]
+        assert [one[:2] for one in repeated] == [(name, node.ino) for _, name, node in entries]
         return {name: node for _, name, node in entries}
 
     async def scan(self) -> None:

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import kernel_listing
 import pytest
 from home_in_memory import Mount, home_in_memory, mount_in_memory
 from hypothesis import HealthCheck, Phase, settings
@@ -522,20 +523,9 @@ class FileSystemModel(RuleBasedStateMachine):
         self.files.listings.releasedir(handle)
         assert len(dict(listed)) == len(listed)
         assert [name for name, _ in listed[:2]] == [b".", b".."]
-        assert self._list_as_kernel(ino) == [(name, node.ino) for name, node in listed]
+        expected = [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
+        assert kernel_listing.listed(self.files, ino) == expected
         return dict(listed[2:])
-
-    def _list_as_kernel(self, ino: int) -> list[tuple[bytes, int]]:
-        """From the cached listing, where there is one."""
-        listings, handle, listed = self.files.listings, self.files.opendir(ino), []
-        while True:
-            names_alone = not listings.needs_attributes(handle, len(listed))
-            entries = listings.readdir(handle, len(listed), names_alone=names_alone)
-            listings.note_listed(handle, len(listed), entries, names_alone=names_alone)
-            if not entries:
-                listings.releasedir(handle)
-                return listed
-            listed += [(name, node.ino) for _, name, node in entries]
 
     def _content(self, node: Node) -> bytes:
         async def read() -> bytes:

@@ -66,7 +66,7 @@ class KernelCache:
     ) -> None:
         self._names = names
         self.timeout_seconds = timeout_seconds
-        self._certain_since = certain_since
+        self.certain_since = certain_since
         self._attributes_due = 0.0
         self._owed = False
         self._nodes: OrderedDict[int, tuple[Node, float, int]] = OrderedDict()  # ino -> node, cached at, parent or 0
@@ -167,7 +167,7 @@ class KernelCache:
         moved, replaced = self._take_entry(old), self._take_entry(new)
         for source, entry, cached in ((old, new, moved), (new, old, replaced if exchanged else None)):
             if cached is not None:
-                may_be_stale = cached[1] < self._certain_since(source[0]) or cached[0] in self._lost_a_name
+                may_be_stale = cached[1] < self.certain_since(source[0]) or cached[0] in self._lost_a_name
                 if may_be_stale and self._entry(*entry) != cached[0]:
                     self._lost_a_name[cached[0]] = _NameLoss(now)
                 self._put_entry(entry, cached[0], now)
@@ -209,7 +209,7 @@ class KernelCache:
                 continue
             is_its_own = cached[0] == ino or entry is self._name_of.get(ino)  # the last: replaced while it is opened
             is_recent = now - self.timeout_seconds <= cached[1]
-            if is_its_own and is_recent and (cached[1] < self._certain_since(entry[0]) or ino in self._lost_a_name):
+            if is_its_own and is_recent and (cached[1] < self.certain_since(entry[0]) or ino in self._lost_a_name):
                 stale.append(entry)
         return stale
 
@@ -244,7 +244,7 @@ class KernelCache:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
         self._forget(now)
         # once for each directory: what changes after a lease's end is looked at after that
-        certain = cache(lambda ino: self._certain_since(ino) if ino else inf)
+        certain = cache(lambda ino: self.certain_since(ino) if ino else inf)
         all_nodes = now >= self._attributes_due
         if all_nodes:
             self._attributes_due = now + ATTRIBUTES_SECONDS

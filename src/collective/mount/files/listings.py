@@ -1,7 +1,8 @@
 """Reads open directories: stable positions, and which entries the kernel gets with their attributes.
 
 Some programs list one directory again and again: Samba does for each name that is missing, to find it in another case.
-While nothing has changed and the kernel still has the attributes, such a listing gets the names alone, from memory.
+While the kernel still has the attributes, such a listing gets the names alone, from memory. Any change of the library
+ends that, unless this mount has leased the directory: then it follows the names that it makes and removes itself.
 
 An NFS server opens the directory anew for each page, and seeks to the position that the page before ended with. Such a
 handle continues the directory's latest listing. Counting the names again would take quadratic time, and would skip as
@@ -10,15 +11,18 @@ many as the program has removed meanwhile.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
+from sys import maxsize
 from typing import Any, TypeVar
 
 from collective.catalog.models import Node
 from collective.core.bounded_map import BoundedMap
+from collective.core.errors import CollectiveError, NotFound
 from collective.core.idle_timer import IdleTimer
+from collective.mount.files.dirents import Dirents
 from collective.mount.files.handles import HandleTable
 from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache
 from collective.mount.files.open_files import OpenFiles
@@ -26,6 +30,7 @@ from collective.mount.library_interface import ListedNode, Names
 
 LISTING_BATCH = 1000
 ONE_PAGE = 64  # entries
+ONE_PAGE_BYTES = 12 << 10  # about as many
 MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
 WITH_ATTRIBUTES = MAXIMUM_CACHED
 """The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
@@ -42,15 +47,31 @@ AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
 @dataclass(slots=True)
 class CachedListing:
-    """The entries that the kernel got with attributes, from the first one on, at the library's change `counter`."""
+    """The entries that the kernel got with attributes, from the first one on. `counter` is the library's change counter
+    at their beginning; None once this mount has changed one."""
 
-    counter: int
-    expires_at: float
-    entries: list[tuple[int, bytes, Node]] = field(default_factory=list)
+    counter: int | None
+    began_at: float
+    names: list[bytes] = field(default_factory=list)
+    nodes: list[Node] = field(default_factory=list)
+    _encoded: Dirents = field(default_factory=Dirents)  # as far as they were read again: most listings are not
 
-    def page(self, after: bytes, limit: int) -> Sequence[tuple[bytes, ListedNode]]:
-        start = bisect_right(self.entries, after, key=itemgetter(1))
-        return [(name, node) for _, name, node in self.entries[start : start + limit]]
+    def read(self, start: int, size_bytes: int) -> tuple[bytearray, int]:
+        """The encoded entries from index `start` on that fit, and the index behind them."""
+        encoded, names, nodes = self._encoded, self.names, self.nodes
+        first = len(SELF_AND_PARENT) + 1
+        encoded.extend(((first + at, names[at], nodes[at]) for at in range(len(encoded), start)), maxsize)
+        up_to_bytes = encoded.offset(start) + size_bytes
+        encoded.extend(((first + at, names[at], nodes[at]) for at in range(len(encoded), len(names))), up_to_bytes)
+        end = encoded.count_within(up_to_bytes)
+        return encoded.data[encoded.offset(start) : encoded.offset(end)], end
+
+    def update(self, name: bytes, node: Node | None) -> None:
+        """`node` None: the name is gone."""
+        start, end = bisect_left(self.names, name), bisect_right(self.names, name)
+        self.names[start:end], self.nodes[start:end] = ([], []) if node is None else ([name], [node])
+        self._encoded.truncate(start)  # the later ones have other positions
+        self.counter = None
 
 
 @dataclass(slots=True)
@@ -80,6 +101,11 @@ class DirectoryHandle:
     def is_to_come(self, name: bytes) -> bool:
         """Whether the listing has yet to show this name."""
         return not self.is_new.get(name) and (not self.sent or name > self.names[self.sent - 1])
+
+    def agrees_with(self, names: list[bytes], start: int) -> bool:
+        """Whether going on at index `start` of a directory's present `names` neither repeats nor skips any."""
+        last = max(0, start - 1)
+        return not self.is_new and start <= len(self.names) and self.names[last:] == names[last : len(self.names)]
 
 
 class Listings:
@@ -115,6 +141,43 @@ class Listings:
         handle = self.handles[number]
         return handle.wants_attributes or (position < WITH_ATTRIBUTES and self._cached_listing(handle.node.ino) is None)
 
+    def read_names(self, number: int, position: int, size_bytes: int) -> bytes:
+        """The answer to one request of the kernel, without attributes."""
+        handle, reply = self._seek(number, position), Dirents()
+        start = max(0, position - len(SELF_AND_PARENT))
+        listing = self._cached_listing(handle.node.ino)
+        if listing is None or not handle.agrees_with(listing.names, start):
+            self.fill_reply(number, position, lambda entries: reply.extend(entries, size_bytes), names_alone=True)
+            return bytes(reply.data)
+        if position not in (0, handle.reached):
+            size_bytes = min(size_bytes, ONE_PAGE_BYTES)
+        reply.extend(self._self_and_parent(handle, position), size_bytes)
+        data, end = listing.read(start, size_bytes - len(reply.data))
+        handle.names += listing.names[len(handle.names) : end]
+        handle.recording = None
+        self._note_sent(number, len(reply) + end - start, end + len(SELF_AND_PARENT))
+        if end > start:
+            self._note_alone(handle, listing.names[start])
+        return b"".join((reply.data, data))
+
+    def fill_reply(
+        self,
+        number: int,
+        position: int,
+        add: Callable[[Sequence[tuple[int, bytes, Any]]], int],
+        *,
+        names_alone: bool = False,
+    ) -> None:
+        """Answer one request of the kernel. `add` takes entries as `readdir` returns them, and says how many fit."""
+        reads_on = position in (0, self.handles[number].reached)  # after seekdir a program may want only one entry
+        sent: list[tuple[int, bytes, Any]] = []
+        while entries := self.readdir(number, sent[-1][0] if sent else position, names_alone=names_alone):
+            added = add(entries)
+            sent += entries[:added]
+            if added < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY:
+                break
+        self.note_listed(number, position, sent, names_alone=names_alone)
+
     def readdir(self, number: int, position: int, *, names_alone: bool = False) -> Sequence[tuple[int, bytes, Any]]:
         """Entries after `position`, a batch at most, each with the position behind it and its node; empty at the end.
         Position 0 begins anew.
@@ -122,20 +185,9 @@ class Listings:
         They are what stands there at this moment: the kernel takes each but `.` and `..` for the answer to a lookup.
         With `names_alone` it does not, and a node has a number and a type alone.
         """
-        handle = self.handles[number]
-        if not position or not handle.is_begun:
-            self._begin(handle, continues=position > len(SELF_AND_PARENT))
-        if not position:
-            handle.names.clear()
-            handle.sent = handle.reached = 0
-            expires_at = self._now() + REUSE_SHARE * self._kernel_cache.timeout_seconds
-            handle.recording = CachedListing(self._view.change_counter(), expires_at)
-            handle.is_new.clear()
-            self._under_way[number] = handle
+        handle = self._seek(number, position)
         if position < len(SELF_AND_PARENT):
-            own = handle.node.ino
-            nodes = handle.node, self._view.get(own if own == self._root_ino else self._view.parent(own))
-            return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
+            return self._self_and_parent(handle, position)
         position -= len(SELF_AND_PARENT)
         while len(handle.names) < position:  # no earlier listing reaches so far: count the names again
             if not self._entries_after(handle, len(handle.names), LISTING_BATCH, self._list_names):
@@ -150,14 +202,33 @@ class Listings:
             for entry in self._entries_after(handle, position, limit, self._view.list)
         ]
 
-    def _begin(self, handle: DirectoryHandle, *, continues: bool) -> None:
-        """Register a handle as the directory's latest listing; if it `continues`, with the positions of the one before.
-        Only the latest is kept: an older one lacks names that were made since, which a later reader must get."""
-        if continues and (earlier := self._unfinished.get(handle.node.ino)) is not None:
+    def _seek(self, number: int, position: int) -> DirectoryHandle:
+        """A handle that begins becomes the directory's latest listing; at a later position, with the positions of the
+        one before. Only the latest is kept: an older one lacks names that were made since, which a later reader must
+        get."""
+        handle = self.handles[number]
+        if position and handle.is_begun:
+            return handle
+        if not position:
+            handle.names.clear()
+            handle.sent = handle.reached = 0
+            handle.recording = CachedListing(self._view.change_counter(), self._now())
+            handle.is_new.clear()
+            self._under_way[number] = handle
+        elif position > len(SELF_AND_PARENT) and (earlier := self._unfinished.get(handle.node.ino)) is not None:
             handle.names = earlier.names if earlier.is_closed else earlier.names.copy()
             handle.sent = earlier.sent
         handle.is_begun = True
         self._unfinished[handle.node.ino] = handle
+        return handle
+
+    def _self_and_parent(self, handle: DirectoryHandle, position: int) -> Sequence[tuple[int, bytes, Node]]:
+        """Those of `.` and `..` that come after `position`."""
+        if position >= len(SELF_AND_PARENT):
+            return ()
+        own = handle.node.ino
+        nodes = handle.node, self._view.get(own if own == self._root_ino else self._view.parent(own))
+        return tuple(zip((1, 2), SELF_AND_PARENT, nodes, strict=True))[position:]
 
     def _entries_after(
         self,
@@ -192,9 +263,9 @@ class Listings:
             limit = max(limit, ONE_PAGE)
         return found
 
-    def reads_on(self, number: int, position: int) -> bool:
-        """Whether a listing is read from its beginning, or from where it was read to last."""
-        return position in (0, self.handles[number].reached)
+    def _list_names(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, ListedNode]]:
+        preparation = self._files.preparation
+        return self._view.list(ino, after, limit) if preparation is None else preparation.list_names(ino, after, limit)
 
     def note_listed(
         self, number: int, position: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool = False
@@ -202,58 +273,64 @@ class Listings:
         """These entries after `position` were sent to the kernel, in one answer."""
         handle = self.handles[number]
         self._record(handle, position, entries, names_alone=names_alone)
-        if handle.alone is not None:
-            self._sent_alone.pop(handle.alone, None)
-            handle.alone = None
-        if not entries:
+        self._note_sent(number, len(entries), entries[-1][0] if entries else position)
+        if not (entries := entries[max(0, len(SELF_AND_PARENT) - position) :]):
+            return
+        if names_alone:
+            self._note_alone(handle, entries[0][1])
+            return
+        self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
+        if ends := self._files.ends:
+            for _, _, node in entries:
+                ends.set_known_size(node.ino, node.size_bytes)
+
+    def _note_sent(self, number: int, count: int, reached: int) -> None:
+        """One answer had `count` entries, up to the position `reached`; none at the end."""
+        handle = self.handles[number]
+        self._note_alone(handle, None)
+        if count:
+            handle.reached = reached
+            handle.sent = max(handle.sent, reached - len(SELF_AND_PARENT))
+            del handle.names[handle.sent :]
+            handle.batch = min(count + count // 32 + 1, MOST_IN_REPLY)  # names differ in length
+        else:
             self._under_way.pop(number, None)
             if self._unfinished.get(handle.node.ino) is handle:
                 del self._unfinished[handle.node.ino]
-        else:
-            handle.reached = entries[-1][0]
-            handle.sent = max(handle.sent, handle.reached - len(SELF_AND_PARENT))
-            del handle.names[handle.sent :]
-            handle.batch = min(len(entries) + len(entries) // 32 + 1, MOST_IN_REPLY)  # names differ in length
-            if entries[0][0] <= len(SELF_AND_PARENT):
-                entries = [entry for entry in entries if entry[0] > len(SELF_AND_PARENT)]
-            if names_alone and entries:
-                handle.alone = handle.node.ino, entries[0][1]
-                self._sent_alone[handle.alone] = handle
-                return
-            self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
-            if ends := self._files.ends:
-                for _, _, node in entries:
-                    ends.set_known_size(node.ino, node.size_bytes)
+
+    def _note_alone(self, handle: DirectoryHandle, name: bytes | None) -> None:
+        """`name` is the first of the last answer, if that had no attributes."""
+        if handle.alone is not None:
+            self._sent_alone.pop(handle.alone, None)
+        handle.alone = None if name is None else (handle.node.ino, name)
+        if handle.alone is not None:
+            self._sent_alone[handle.alone] = handle
 
     def releasedir(self, number: int) -> None:
         handle = self.handles.remove(number)
         handle.is_closed, handle.recording = True, None
         self._under_way.pop(number, None)
-        if handle.alone is not None:
-            self._sent_alone.pop(handle.alone, None)
+        self._note_alone(handle, None)
         if handle.sent and self._unfinished.get(handle.node.ino) is handle:
             self._idle.touch()
 
     # ------------------------------------------------------------------ repeated listings
 
     def drop_cached(self) -> None:
-        """The kernel has dropped inodes, so the next listings bring attributes again."""
+        """The next listings come from the library again, with attributes."""
         self._cached.clear()
 
     def _is_current(self, ino: int, listing: CachedListing) -> bool:
-        if self._now() >= listing.expires_at or (self._is_overlaid is not None and self._is_overlaid(ino)):
+        if self._now() >= listing.began_at + REUSE_SHARE * self._kernel_cache.timeout_seconds:
             return False
-        return listing.counter == self._view.change_counter()
+        if listing.began_at > self._kernel_cache.certain_since(ino):
+            return True
+        is_overlaid = self._is_overlaid is not None and self._is_overlaid(ino)
+        return not is_overlaid and listing.counter == self._view.change_counter()
 
     def _cached_listing(self, ino: int) -> CachedListing | None:
         listing = self._cached.get(ino)
         return listing if listing is not None and self._is_current(ino, listing) else None
-
-    def _list_names(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, ListedNode]]:
-        if self._files.preparation is not None:
-            return self._files.preparation.list_names(ino, after, limit)
-        listing = self._cached_listing(ino)
-        return self._view.list(ino, after, limit) if listing is None else listing.page(after, limit)
 
     def _record(
         self, handle: DirectoryHandle, position: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool
@@ -265,11 +342,13 @@ class Listings:
         if position >= WITH_ATTRIBUTES or not self._is_current(handle.node.ino, listing):
             return
         if entries:
-            listing.entries += entries[max(0, len(SELF_AND_PARENT) - position) :]
+            entries = entries[max(0, len(SELF_AND_PARENT) - position) :]
+            listing.names += map(itemgetter(1), entries)
+            listing.nodes += map(itemgetter(2), entries)
             handle.recording = listing
             return
         self._cached[handle.node.ino] = listing
-        while sum(len(one.entries) for one in self._cached.values()) > WITH_ATTRIBUTES:
+        while sum(len(one.names) for one in self._cached.values()) > WITH_ATTRIBUTES:
             self._cached.popitem(last=False)
 
     # ------------------------------------------------------------------ what programs do meanwhile
@@ -284,6 +363,7 @@ class Listings:
         for handle in self._under_way.values():
             if handle.node.ino == parent_ino:
                 handle.note_name(name, is_new=is_new)
+        self._update_cached(parent_ino, name)
 
     def renamed(self, old: Entry, new: Entry, *, replaces: bool) -> None:
         """A listing shows the new name if that existed before, or if it has not reached the old one."""
@@ -291,4 +371,19 @@ class Listings:
             if handle.node.ino == new[0]:
                 is_owed = replaces or (old[0] == new[0] and handle.is_to_come(old[1]))
                 handle.note_name(new[1], is_new=not is_owed)
+        self._update_cached(*new)
         self.name_changed(*old, is_new=False)
+
+    def _update_cached(self, ino: int, name: bytes) -> None:
+        if (listing := self._cached.get(ino)) is None:
+            return
+        try:
+            if self._is_current(ino, listing):
+                listing.update(name, self._view.lookup(ino, name))
+                return
+        except NotFound:
+            listing.update(name, None)
+            return
+        except CollectiveError:
+            pass
+        del self._cached[ino]

@@ -28,12 +28,10 @@ from collective.core.errors import CollectiveError, Misconfigured, NotFound, cod
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import FileSystem
-from collective.mount.files.listings import MOST_IN_REPLY
 from collective.mount.files.open_files import OpenedFile
 from collective.mount.kernel.deadlines import Deadlines
 from collective.mount.kernel.direct_io import DirectIo
 from collective.mount.kernel.interrupts import Interrupts
-from collective.mount.kernel.name_alone import NameAlone
 from collective.mount.settings import MountSettings
 
 KERNEL_ROOT_INO = 1
@@ -116,7 +114,6 @@ class Operations(pyfuse3.Operations):
         self._listings = files.listings
         self._settings = settings
         self._root_ino = files.root_ino
-        self._name_alone = NameAlone()
         self._shown_bits = ~(settings.umask or 0)
 
     @property
@@ -135,6 +132,7 @@ class Operations(pyfuse3.Operations):
             number = errno.ESTALE if is_gone else errno.ENOENT
         elif (number := _errno_of(error)) == errno.EIO:
             self._log_failure(handler.__name__, error)
+            self._listings.drop_cached()  # a change may have been made all the same
         if number == errno.ESTALE and isinstance(asked[-1], pyfuse3.RequestContext):
             self._files.again.begin(asked[-1].pid)
         return pyfuse3.FUSEError(number)
@@ -295,22 +293,24 @@ class Operations(pyfuse3.Operations):
 
     @_at_once
     def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
-        position, attributes, reply = start_id, self._blank_attributes(), pyfuse3.readdir_reply
-        sent: list[tuple[int, bytes, Any]] = []
-        names_alone = self._name_alone.works and not self._listings.needs_attributes(fh, start_id)
-        fill: Callable[[pyfuse3.EntryAttributes, Any], pyfuse3.EntryAttributes]
-        fill = self._name_alone.fill if names_alone else self._fill
-        reads_on = self._listings.reads_on(fh, start_id)  # after seekdir a program may want only one entry
-        is_full = False
-        while not is_full and (entries := self._listings.readdir(fh, position, names_alone=names_alone)):
-            added = 0
-            for position, name, node in entries:
+        attributes, reply, fill = self._blank_attributes(), pyfuse3.readdir_reply, self._fill
+
+        def add(entries: Sequence[tuple[int, bytes, Node]]) -> int:
+            for added, (position, name, node) in enumerate(entries):
                 if not reply(token, name, fill(attributes, node), position):
-                    break
-                added += 1
-            sent += entries[:added]
-            is_full = added < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
-        self._listings.note_listed(fh, start_id, sent, names_alone=names_alone)
+                    return added
+            return len(entries)
+
+        self._listings.fill_reply(fh, start_id, add)
+
+    def read_names(self, fh: int, position: int, size_bytes: int) -> bytes | None:
+        """As `readdir`, where no attributes are needed, else None. pyfuse3 does not call it, `NamesAlone` does."""
+        try:
+            if self._listings.needs_attributes(fh, position):
+                return None
+            return self._listings.read_names(fh, position, size_bytes)
+        except Exception as error:
+            raise self.refusal(error, Operations.read_names, (fh,)) from None
 
     @_in_time
     async def fsyncdir(self, fh: int, datasync: bool) -> None:

@@ -38,6 +38,7 @@ from collective.mount.kernel.cache_invalidation import Invalidator
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
 from collective.mount.kernel.mount_point import Mountpoint, find_mount, raise_read_ahead
+from collective.mount.kernel.names_alone import NamesAlone
 from collective.mount.kernel.no_flush import NoFlush
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Nursery
@@ -92,7 +93,7 @@ async def run_mount(
             stack.callback(PYFUSE3_LOG.removeHandler, refusals)
             PYFUSE3_LOG.addHandler(refusals)
             preallocation, limit = Preallocation(operations.preallocate), BackgroundLimit()
-            own: list[OwnHandler] = [limit, preallocation, operations.direct_io]
+            own: list[OwnHandler] = [limit, preallocation, operations.direct_io, NamesAlone(operations.read_names)]
             if writing is not None:
                 invalidator.on_change = writing.refresh
                 own.append(NoFlush())  # a read-only mount ends all flushes with its answer to the first

@@ -1,0 +1,94 @@
+"""A program lists one folder again and again while its names change, as Samba does for each new file."""
+
+from __future__ import annotations
+
+import stat
+from random import Random
+from unittest.mock import patch
+
+import pytest
+from kernel_listing import listed, request
+from support.seeds import seeds
+from test_writing import Home, create, folder, mount_of_bob, names_in, top
+from test_writing import home as home
+from test_writing import tmp_path as tmp_path
+
+from collective.mount.changes.operations import RENAME_EXCHANGE
+from collective.mount.files import listings
+
+
+@pytest.fixture(autouse=True)
+def cached_listings_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listings, "REUSE_SHARE", 1000.0)
+
+
+def names(mount, ino: int) -> list[bytes]:
+    return [name for name, _, _ in listed(mount.files, ino)[2:]]
+
+
+async def test_own_changes_of_a_leased_folder_do_not_have_it_read_again(home: Home) -> None:
+    mount = await home.mount()
+    files, parent = mount.files, top(mount)
+    await create(mount, parent, b"b")
+    assert names(mount, parent) == [b"b"]
+    with patch.object(mount.writing.view, "list", wraps=mount.writing.view.list) as asked:
+        inner = await files.make(parent, b"c", folder())
+        file = await create(mount, parent, b"a")
+        assert names(mount, parent) == [b"a", b"b", b"c"]
+        await mount.settled()
+        await files.rename((parent, b"a"), (parent, b"c"), RENAME_EXCHANGE)
+        await files.unlink(parent, b"b")
+        assert listed(files, parent)[2:] == [(b"a", inner.ino, stat.S_IFDIR), (b"c", file.ino, stat.S_IFREG)]
+    assert {call.args[2] for call in asked.call_args_list} == {1}  # opendir checks that the folder is readable
+
+
+async def test_a_name_of_another_mount_is_listed_at_once(home: Home) -> None:
+    mount, other = await home.mount(), await home.mount()
+    await create(mount, top(mount), b"a")
+    assert names(mount, top(mount)) == [b"a"]
+    await create(other, top(other), b"b")
+    await create(mount, top(mount), b"c")  # it has the lease again
+    assert names(mount, top(mount)) == [b"a", b"b", b"c"]
+
+
+async def test_at_a_friend_s_the_owner_s_names_are_listed_at_once(home: Home) -> None:
+    (mount, _), alices = await mount_of_bob(home), await home.mount()
+    await create(mount, top(mount), b"a", flags=0)
+    await mount.settled()
+    assert names(mount, top(mount)) == [b"a"]
+    home.coordinator.holders.clear()
+    await create(alices, top(alices), b"b")
+    await alices.settled()
+    assert names(mount, top(mount)) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("seed", seeds(3, 10))
+async def test_listings_beside_changes_have_each_lasting_name_once(home: Home, seed: int) -> None:
+    """Several at a time; the kernel may pass on only a part of a reply."""
+    mount, random = await home.mount(), Random(seed)
+    files, parent = mount.files, top(mount)
+    present: set[bytes] = set()
+    under_way: list[tuple[int, int, list[bytes], set[bytes], set[bytes]]] = []
+    for _ in range(400):
+        name, step = b"%d" % random.randrange(15), random.random()
+        if step < 0.15:
+            await (files.unlink(parent, name) if name in present else create(mount, parent, name))
+            present ^= {name}
+            for *_, owed, _ in under_way:
+                owed.discard(name)
+        elif step < 0.25:
+            assert names(mount, parent) == sorted(present) == names_in(mount, parent)
+        elif step < 0.4 or not under_way:
+            handle = files.opendir(parent)
+            assert request(files, handle, 0, 2)[-1][:2] == (2, b"..")
+            under_way.append((handle, 2, [], set(present), set(present)))
+        else:
+            handle, position, got, owed, allowed = under_way.pop(random.randrange(len(under_way)))
+            if entries := request(files, handle, position, 4)[: random.randint(1, 4)]:
+                got += [entry[1] for entry in entries]
+                assert present >= {entry[1] for entry in entries}
+                under_way.append((handle, entries[-1][0], got, owed, allowed))
+            else:
+                assert got == sorted(set(got))
+                assert owed <= set(got) <= allowed
+                files.listings.releasedir(handle)
