@@ -92,3 +92,28 @@ async def test_listings_beside_changes_have_each_lasting_name_once(home: Home, s
                 assert got == sorted(set(got))
                 assert owed <= set(got) <= allowed
                 files.listings.releasedir(handle)
+
+
+async def test_a_listing_that_has_ended_is_continued_at_an_earlier_position(home: Home) -> None:
+    """NFS-Ganesha reads ahead, and again from its client's position when the folder has changed."""
+    mount = await home.mount()
+    files, parent = mount.files, top(mount)
+    for name in (b"a", b"b", b"c", b"d"):
+        await create(mount, parent, name)
+    assert names(mount, parent) == [b"a", b"b", b"c", b"d"]
+    await files.unlink(parent, b"a")
+    assert [entry[:2] for entry in request(files, files.opendir(parent), 4)] == [(5, b"c"), (6, b"d")]
+
+
+async def test_opening_a_folder_reads_none_of_the_names_whose_removal_is_unsent(home: Home) -> None:
+    """An NFS server opens it for each removal."""
+    mount = await home.mount()
+    files, parent = mount.files, top(mount)
+    for number in range(50):
+        await create(mount, parent, b"%d" % number)
+    await mount.settled()
+    for number in range(50):
+        await files.unlink(parent, b"%d" % number)
+    with patch.object(mount.writing.view.leased, "list", wraps=mount.writing.view.leased.list) as asked:
+        files.opendir(parent)
+    assert asked.call_count == 1

@@ -33,6 +33,7 @@ SET_IDS = stat.S_ISUID | stat.S_ISGID
 DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
+AFTER_ALL_NAMES = b"\xff" * MAX_NAME_BYTES  # a listing from there on has no unsent removals to pass
 READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are fetched after that
 
 
@@ -284,7 +285,7 @@ class FileSystem:
         node = self._view.get(ino)
         if not node.is_directory:
             raise OSError(errno.ENOTDIR, "not a directory")
-        self._view.list(ino, b"", 1)
+        self._view.list(ino, AFTER_ALL_NAMES, 1)
         return self.listings.open(node)
 
     # ------------------------------------------------------------------ files

@@ -6,7 +6,7 @@ ends that, unless this mount has leased the directory: then it follows the names
 
 An NFS server opens the directory anew for each page, and seeks to the position that the page before ended with. Such a
 handle continues the directory's latest listing. Counting the names again would take quadratic time, and would skip as
-many as the program has removed meanwhile.
+many as the program has removed meanwhile. The listing may have ended by then: servers read ahead, and seek back.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
 MOST_UNFINISHED = 64  # listings that can be continued: a walk has one for each level of its tree
-UNFINISHED_SECONDS = 300.0  # after the last of them was closed, their names are forgotten
+MOST_FINISHED = 8  # apart from those, which the folders at the bottom of a walk must not push out
+POSITIONS_SECONDS = 300.0  # after the last listing was closed, the names of all are forgotten
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
@@ -130,7 +131,8 @@ class Listings:
         self._sent_alone: dict[Entry, DirectoryHandle] = {}
         self._cached = BoundedMap[int, CachedListing](MOST_CACHED_LISTINGS)
         self._unfinished = BoundedMap[int, DirectoryHandle](MOST_UNFINISHED)  # the latest listing, by directory
-        self._idle = IdleTimer(UNFINISHED_SECONDS, self._unfinished.clear)
+        self._finished = BoundedMap[int, DirectoryHandle](MOST_FINISHED)  # where that has reached its end
+        self._idle = IdleTimer(POSITIONS_SECONDS, self._forget_positions)
 
     def open(self, directory: Node) -> int:
         return self.handles.add(DirectoryHandle(directory))
@@ -209,13 +211,14 @@ class Listings:
         handle = self.handles[number]
         if position and handle.is_begun:
             return handle
+        earlier = self._finished.pop(handle.node.ino, None) or self._unfinished.get(handle.node.ino)
         if not position:
             handle.names.clear()
             handle.sent = handle.reached = 0
             handle.recording = CachedListing(self._view.change_counter(), self._now())
             handle.is_new.clear()
             self._under_way[number] = handle
-        elif position > len(SELF_AND_PARENT) and (earlier := self._unfinished.get(handle.node.ino)) is not None:
+        elif position > len(SELF_AND_PARENT) and earlier is not None:
             handle.names = earlier.names if earlier.is_closed else earlier.names.copy()
             handle.sent = earlier.sent
         handle.is_begun = True
@@ -296,7 +299,7 @@ class Listings:
         else:
             self._under_way.pop(number, None)
             if self._unfinished.get(handle.node.ino) is handle:
-                del self._unfinished[handle.node.ino]
+                self._finished[handle.node.ino] = self._unfinished.pop(handle.node.ino)
 
     def _note_alone(self, handle: DirectoryHandle, name: bytes | None) -> None:
         """`name` is the first of the last answer, if that had no attributes."""
@@ -311,8 +314,12 @@ class Listings:
         handle.is_closed, handle.recording = True, None
         self._under_way.pop(number, None)
         self._note_alone(handle, None)
-        if handle.sent and self._unfinished.get(handle.node.ino) is handle:
+        if handle.sent:
             self._idle.touch()
+
+    def _forget_positions(self) -> None:
+        self._unfinished.clear()
+        self._finished.clear()
 
     # ------------------------------------------------------------------ repeated listings
 
