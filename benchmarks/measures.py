@@ -22,6 +22,7 @@ BIG_BYTES = 1 << 30
 FIRST_FILES, FIRST_BYTES = 600, 1 << 20
 LIST_FOLDERS, LIST_FILES = 100, 100
 RELISTINGS, RELISTED_NAMES = 300, 2000
+SHARED_FILES = 1500
 RANDOM_READS, RANDOM_BYTES = 400, 64 << 10
 SMALL_FILES = 100  # in each folder
 IDLE_WITHIN_SECONDS = 300
@@ -158,6 +159,18 @@ def relist_once(contender: Contender, folder: Path) -> dict[str, object]:
             raise SystemExit(f"{contender.name} lists other names than were made")
     seconds = time.perf_counter() - began
     return {"seconds": round(seconds, 3), "cpu_seconds": round(meter.stop().total, 3)}
+
+
+def share_once(contender: Contender, folder: Path) -> dict[str, object]:
+    """Create files in one folder, in no order, and list it before each, as Samba does."""
+    folder.mkdir()
+    meter, began = CostMeter(contender), time.perf_counter()
+    for made, number in enumerate(random.Random(1).sample(range(10_000), SHARED_FILES)):
+        if len(os.listdir(folder)) != made:
+            raise SystemExit(f"{contender.name} lists other names than were made")
+        (folder / f"Letter {number:04}.txt").write_bytes(os.urandom(1000))
+    seconds = time.perf_counter() - began
+    return {"seconds": round(seconds, 3), "cpu_seconds": round(meter.stop_when_idle().total, 3)}
 
 
 def _ls(folder: Path) -> tuple[float, int]:

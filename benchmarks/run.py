@@ -37,6 +37,7 @@ from measures import (
     random_once,
     read_once,
     relist_once,
+    share_once,
     small_once,
     write_once,
 )
@@ -56,7 +57,7 @@ PARTS = {
     "first-byte": ("first",),
     "streams": ("streams",),
 }
-WRITING = ("small", "documents", "write", "read-own", "random-own", "relist")  # in an empty, writable folder
+WRITING = ("small", "documents", "write", "read-own", "random-own", "relist", "share")  # in an empty folder
 NAMES = ("collective", "four disks", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
 PROCESSOR = {  # what a turn cost, of all processes involved
     "read": ("cpu_seconds_per_gb",),
@@ -69,6 +70,7 @@ PROCESSOR = {  # what a turn cost, of all processes involved
     "write": ("cpu_seconds_per_gb",),
     "random-own": ("cpu_ms_per_read",),
     "relist": ("cpu_seconds",),
+    "share": ("cpu_seconds",),
     "read-own": ("cpu_seconds_per_gb",),
 }
 HEADLINES = {
@@ -82,10 +84,11 @@ HEADLINES = {
     "write": ("mb_per_s",),
     "random-own": ("reads_per_s",),
     "relist": ("seconds",),
+    "share": ("seconds",),
     "read-own": ("mb_per_s",),
 }
 SETTLE_SECONDS = 2.0  # a mount that is there may still be connecting to others
-LESS_IS_BETTER = {"list", "relist", "first-byte", "streams", "small", "documents"}
+LESS_IS_BETTER = {"list", "relist", "share", "first-byte", "streams", "small", "documents"}
 
 
 def main() -> None:
@@ -220,6 +223,7 @@ def turn(what: str, contender: Contender, number: int, big_bytes: int, quota: Qu
         "read-own": lambda root: read_once(contender, own_film(contender, root, big_bytes)),
         "random-own": lambda root: random_once(contender, own_film(contender, root, big_bytes), seed=number),
         "relist": lambda root: relist_once(contender, root / "films"),
+        "share": lambda root: share_once(contender, root / f"share-{number}"),
         "write": lambda root: write_once(contender, root, number, big_bytes),
     }
     root = contender.mount()
