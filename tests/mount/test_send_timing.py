@@ -224,8 +224,36 @@ async def test_others_see_a_database_as_it_was_synced(world: World) -> None:
         assert world.read(b"books.db-journal") == b""
 
 
-async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World) -> None:
-    """It arrives in bursts. Others see its beginning at once, and its end after a long pause."""
+async def test_a_database_that_grows_is_not_sent_in_the_middle_of_a_transaction(world: World) -> None:
+    """SQLite spills its last page and the new ones, and writes the first page at the commit."""
+    async with mounted(world) as mount:
+        number, journal = mount.create(b"books.db"), mount.create(b"books.db-journal")
+        mount.file(journal).for_recovery = True
+        for one in (number, journal):
+            mount.opened(one)
+        await mount.write(number, 0, b"1" * 8192)
+        mount.replay.synced(world.ino(number))
+        await until(lambda: world.listing().get(b"books.db") == b"1" * 8192)
+        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        await mount.write(journal, 0, b"1" * 4096)
+        mount.replay._journal_of = lambda ino: mount.file(journal)
+        await mount.write(number, 4096, b"2" * MIB)
+        mount.clock.advance(2 * send_timing.FOLLOWED_SECONDS)
+        await mount.write(number, 4096 + MIB, b"2" * MIB)
+        assert not mount.replay._contents.is_under_way(world.ino(number))
+
+
+def test_a_small_file_that_is_overwritten_without_a_pause_is_no_stream() -> None:
+    program = Program(1000)
+    for now in range(60):
+        program.write(now, 0, 1001 + now)
+        assert not program.timing.is_due_while_growing(program.file, now)
+
+
+@pytest.mark.parametrize("rewritten_bytes", [0, 4000])
+async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World, rewritten_bytes: int) -> None:
+    """It arrives in bursts. Others see its beginning at once, and its end after a long pause. gocryptfs writes the
+    last block again with each append."""
     async with mounted(world, may_rest=True) as mount:
         number = mount.create(b"film")
         mount.opened(number)
@@ -238,7 +266,8 @@ async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World) -> None:
 
         burst = b"x" * (MIB + 10_000)
         for index in range(18):
-            await mount.write(number, index * len(burst), burst)
+            again = min(index * len(burst), rewritten_bytes)
+            await mount.write(number, index * len(burst) - again, b"x" * again + burst)
             await pause(3)
         await pause(7)
         assert [one.size_bytes // MIB for one in mount.committer.uploads] == [1, 4, 8, 16, 18]

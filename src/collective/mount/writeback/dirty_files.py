@@ -22,6 +22,7 @@ from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import Corrupt
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
+from collective.core.sizes import KIB
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.writeback.extents import ZEROS, Extents, Piece, merge_ranges
 from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
@@ -29,6 +30,7 @@ from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
 Base = Inline | VersionReference
 IN_FIRST_WRITE = -1
 """For a base record's seq: there is none, a file that had nothing says so in its first write."""
+LAST_BLOCK_BYTES = 64 * KIB
 _NEVER = 1 << 62
 _NOTHING = Inline(b"")
 
@@ -124,7 +126,7 @@ class DirtyFile:
     touched: float = 0.0  # monotonic time of the last change
     unsent_bytes: int = 0  # written since the last flush began …
     unsent_since: float = math.inf  # … from this monotonic time on …
-    in_place: bool = False  # … and not only at the end
+    reached_back_bytes: int = 0  # … and how far before the end one of those writes began
     may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 
@@ -155,9 +157,25 @@ class DirtyFile:
         return self.size_bytes - base_size(self.base)
 
     @property
+    def in_place(self) -> bool:
+        """Whether something was written since the last flush began, other than at the end."""
+        return self.reached_back_bytes > 0
+
+    @property
+    def slack_bytes(self) -> int:
+        """So much of its end may be written again with an append. Encrypting file systems do that to their last block.
+        Nothing of a file that hardly grows: that is an update, which others should not see in part."""
+        return LAST_BLOCK_BYTES if self.grown_bytes > LAST_BLOCK_BYTES else 0
+
+    @property
     def only_grew(self) -> bool:
-        """Whether all unsent changes lie behind the end of the library's content."""
-        return next(iter(self.extents)).start >= self.base_limit if len(self.extents) else False
+        """Whether all unsent changes lie behind the end of the library's content, but for `slack_bytes`."""
+        return next(iter(self.extents)).start >= self.base_limit - self.slack_bytes if len(self.extents) else False
+
+    @property
+    def is_appended_to(self) -> bool:
+        """Whether it `only_grew`, by writes in order."""
+        return self.reached_back_bytes <= self.slack_bytes and self.only_grew
 
     @property
     def has_filled_chunk(self) -> bool:
@@ -184,7 +202,7 @@ class DirtyFile:
     def wrote(self, seq: int, offset: int, size_bytes: int, time_ns: int) -> None:
         """A write record of at least one byte."""
         end = offset + size_bytes
-        self.in_place = self.in_place or offset < self.size_bytes
+        self.reached_back_bytes = max(self.reached_back_bytes, self.size_bytes - offset)
         if offset > self.size_bytes:
             self.hole_bytes += offset - self.size_bytes
         elif self.hole_bytes:
@@ -296,7 +314,7 @@ class DirtyFile:
         self.chunks.freeze(mark.keep_start, mark.keep_end)
         self.unsent_bytes, self.unsent_since = 0, self.touched if mark.keep_end else math.inf
         if self._last_seq() <= mark.upto:
-            self.in_place = False
+            self.reached_back_bytes = 0
             self.may_be_complete &= growing
         else:  # written since it was marked
             self.unsent_since = self.touched

@@ -273,7 +273,7 @@ class WriteBack:
             gathered = GATHERED_MOST_BYTES  # else others would see the file in the middle of a change
         if file.unsent_bytes >= gathered:
             self._contents.ask(file, growing=True)
-        elif self._timing.is_due_while_growing(file, file.touched):
+        elif self._timing.is_due_while_growing(file, file.touched) and self._open_transaction(file) is None:
             self._contents.ask(file, growing=file.has_filled_chunk)
 
     async def room_at_nodes(self, more: Callable[[], int]) -> None:
@@ -316,11 +316,15 @@ class WriteBack:
             return
         if file.for_recovery:
             return  # it is removed in a moment, or left behind by a program that died
-        journal = self._journal_of(ino) if file.in_place else None
+        journal = self._open_transaction(file)
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
             self._contents.ask(file, last=True)
         if journal is not None:
             self._contents.ask(journal, last=True)  # with it others can repair the database
+
+    def _open_transaction(self, file: DirtyFile) -> DirtyFile | None:
+        """The journal of a database that is half changed."""
+        return self._journal_of(file.ino) if file.in_place else None
 
     def synced(self, ino: int) -> None:
         """A program has what it wrote so far synced: others may see the file as it is now."""
@@ -342,7 +346,7 @@ class WriteBack:
     def _send_closing(self) -> None:
         closing, self._closing = self._closing, {}
         for file in map(self.dirty.get, closing):
-            if file is None or file.for_recovery or (file.in_place and self._journal_of(file.ino) is not None):
+            if file is None or file.for_recovery or self._open_transaction(file) is not None:
                 continue
             if self._timing.is_due(file, self._clock.monotonic()):
                 self._contents.ask_before_close(file)
@@ -674,7 +678,7 @@ class WriteBack:
         for file in unsent:
             if self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now, open_files):
                 continue
-            if not (file.writers and file.in_place and self._journal_of(file.ino) is not None):
+            if not file.writers or self._open_transaction(file) is None:
                 self._contents.ask(file, last=not file.writers)
         self._timing.tidy(now)
         self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)

@@ -73,7 +73,7 @@ class SendTiming:
     def is_due_while_growing(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, after a write: whether the file is a stream that has gathered enough."""
         seconds = now - file.unsent_since
-        if seconds < FOLLOWED_SECONDS or file.in_place or not file.only_grew:
+        if seconds < FOLLOWED_SECONDS or not file.is_appended_to:
             return False
         is_slow = seconds * FOLLOWED_BYTES_PER_SECOND >= file.size_bytes % MAX_CHUNK_SIZE_BYTES
         has_doubled = 2 * file.unsent_bytes >= file.size_bytes
@@ -85,7 +85,7 @@ class SendTiming:
         if file.for_recovery:
             return not file.writers and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
-        is_stream = is_large and file.provisional and file.only_grew and not (file.in_place or file.may_be_complete)
+        is_stream = is_large and file.provisional and file.is_appended_to and not file.may_be_complete
         idle_seconds = max(STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS, open_files * IDLE_SECONDS_PER_FILE)
         paused = not file.writers or now >= file.touched + idle_seconds
         return (paused or now >= file.unsent_since + LONGEST_SECONDS) and self.is_due_while_open(file, now)
