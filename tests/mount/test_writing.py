@@ -601,6 +601,21 @@ async def test_exclusive_changes_are_asked_of_the_owner(home: Home, bob: tuple[M
     assert names_in(mount, top(mount)) == [b"file", b"hers"]
 
 
+async def test_a_name_that_was_just_renamed_away_is_reserved(bob: tuple[Mount, BobsCommitter]) -> None:
+    mount, committer = bob
+    parent = top(mount)
+    first, _ = [await create(mount, parent, name, b"text", flags=0) for name in (b"first", b"twin")]
+    await mount.settled()
+    await mount.files.rename((parent, b"twin"), (parent, b"aside"), 0)
+    with patch.object(committer, "reserve_name", return_value=True) as reserve:
+        await mount.files.link(first.ino, parent, b"twin")
+    await mount.files.unlink(parent, b"aside")
+    await mount.settled()
+    assert (committer.compare_and_set_calls, reserve.call_args.args[2].rename.to_name) == (0, b"aside")
+    assert names_in(mount, parent) == [b"first", b"twin"]
+    assert mount.files.lookup(parent, b"twin").ino == first.ino
+
+
 async def test_a_reserved_name_is_made_from_the_journal(home: Home, bob: tuple[Mount, BobsCommitter]) -> None:
     """The owner is asked for the name alone; what is made then goes to her with all else, in its turn."""
     mount, committer = bob

@@ -13,6 +13,7 @@ import pytest
 from support.writing import FILE, FOLDER, SYSTEM, World, WritingMember
 
 from collective.catalog import DataStore, datastores
+from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.errors import Refused
 from collective.transfer.writes.lease_table import LeaseTable
 from collective.transfer.writes.name_reservations import NAMES_PER_MEMBER, RESERVED_SECONDS, NameReservations
@@ -228,6 +229,28 @@ async def test_a_name_whose_removal_is_on_its_way(members: World, owner: Owner) 
     assert not owner.reserve(bob, rival, removal=unlink(b"a", old))
     assert owner.taken
     assert await owner.submit(bob, Staged(operation=removal), new) == [("APPLIED", 0)] * 2
+
+
+async def test_a_name_whose_file_is_about_to_be_renamed(members: World, owner: Owner) -> None:
+    """jdupes and `cp --backup` move a file aside, and give its name to another."""
+    bob = members.members["bob"]
+    old, other, new = [await bob.make(owner.media.feed_id, name) for name in (b"a", b"b", b"a")]
+    await owner.submit(bob, old, other)
+    a, b = old.operation.create.inode, other.operation.create.inode
+
+    def rename(inode: int, source: bytes, target: bytes, **more: int) -> feed_pb2.TreeOperation:
+        names = {"from_parent": 1, "from_name": source, "to_parent": 1, "to_name": target}
+        return bob.change(rename={"inode": inode, **names, **more}).operation
+
+    for useless in (
+        rename(a, b"a", b"a"),
+        rename(a, b"a", b"b"),
+        rename(a, b"a", b"b", flags=RENAME_EXCHANGE, replaced_inode=b),
+        rename(b, b"b", b"a", replaced_inode=a),
+    ):
+        assert not owner.reserve(bob, new, removal=useless)
+    assert owner.reserve(bob, new, removal=(aside := rename(a, b"a", b"a~")))
+    assert await owner.submit(bob, Staged(operation=aside), new) == [("APPLIED", 0)] * 2
 
 
 async def test_a_right_on_a_folder_reserves_names_only_there(members: World, owner: Owner) -> None:

@@ -282,7 +282,7 @@ class ReserveNameRequest(_message.Message):
 
     @_builtins.property
     def removal(self) -> _feed_pb2.TreeOperation:
-        """an unlink of that name, which is submitted before it"""
+        """an unlink or a rename that frees that name, which is submitted before it"""
 
     def __init__(
         self,

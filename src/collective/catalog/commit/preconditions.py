@@ -230,8 +230,7 @@ def find_present_obstacle(
     obstacle = find_obstacle(view, operation, lambda *_: True)
     if obstacle is None or obstacle.violation is not Violation.NAME_TAKEN or removal is None:
         return obstacle
-    is_of_that_name = (removal.unlink.parent, removal.unlink.name) == new_name(operation)
-    return find_obstacle(view, removal, lambda *_: True) if is_of_that_name else obstacle
+    return find_obstacle(view, removal, lambda *_: True) if freed_name(removal) == new_name(operation) else obstacle
 
 
 def _inode(view: CommitView, number: int) -> Obstacle | None:
@@ -360,6 +359,17 @@ def new_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
     """(inode number of the directory, name) under which an operation puts something, if it does."""
     places = named_places(operation)
     return places[-1] if places and not operation.HasField("unlink") else None
+
+
+def freed_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
+    """(inode number of the directory, name) that an operation unlinks or renames away, if it does."""
+    match operation.WhichOneof("change"):
+        case "unlink":
+            return operation.unlink.parent, operation.unlink.name
+        case "rename" if not operation.rename.flags & RENAME_EXCHANGE:
+            source, target = named_places(operation)
+            return source if source != target else None
+    return None
 
 
 def find_reservation(

@@ -135,7 +135,7 @@ class Commits:
         place = new_name(operation)
         if place is None or operation.HasField("rename"):
             return False
-        removal = self._write_back.queued_unlink(store.feed_id, place)
+        removal = self._write_back.queued_removal(store.feed_id, place)
         if self._view.is_name_unsent(located(store, place[0]), place[1], known=0 if removal is None else 1):
             return False  # something else on its way gives or takes that name
         if not await self._committer.reserve_name(store, operation, removal):

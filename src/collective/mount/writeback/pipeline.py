@@ -217,8 +217,8 @@ class WriteBack:
             self._also_changes_content(store_id, operation)
         return seq
 
-    def queued_unlink(self, store_id: bytes, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
-        return self._queue(store_id).last_unlink(place)
+    def queued_removal(self, store_id: bytes, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
+        return self._queue(store_id).last_removal(place)
 
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""

@@ -30,6 +30,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 
+from collective.catalog.commit.preconditions import freed_name
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, MissingChunks, Refused, Unreachable
 from collective.core.halving import in_halves
@@ -164,7 +165,8 @@ class StoreQueue:
         change = submit_pb2.StagedOperation(operation=operation, promised=promised)
         item = QueuedChange([seq], change, of_directory=of_directory, in_doubt=in_doubt, operation_seq=seq)
         if promised:  # a link is often a lock, and others may be about to save under a name that they still see
-            is_urgent = operation.HasField("link") or self.last_unlink((operation.create.parent, operation.create.name))
+            place = operation.create.parent, operation.create.name
+            is_urgent = operation.HasField("link") or self.last_removal(place)
             item.hold_seconds = PATIENCE_SECONDS if is_urgent else RESERVED_HOLD_SECONDS
         self._index(item)
         self.add(item, keys_of(operation, of_directory=of_directory))
@@ -206,11 +208,11 @@ class StoreQueue:
         """The tickets of the operations that unlink or replace an inode, with those that `cancel_names` rewrote."""
         return [item.ticket for item in self._by_inode.get(number, ()) if unlinked_by(item.operation) == number]
 
-    def last_unlink(self, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
-        """The last queued change of a (parent, name), if it is an unlink."""
+    def last_removal(self, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
+        """The last queued change of a (parent, name), if it frees that name."""
         for ticket in self.schedule.concerning(Keys((place,))):
             item = self._items[ticket]
-            if item.change is not None and (item.operation.unlink.parent, item.operation.unlink.name) == place:
+            if item.change is not None and freed_name(item.operation) == place:
                 return item.operation
         return None
 
