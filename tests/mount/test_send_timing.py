@@ -11,7 +11,7 @@ from replay_world import World, changes, held_uploads, mounted, submitted, until
 from collective.catalog import VersionReference
 from collective.core.sizes import MIB
 from collective.mount.library_interface import Space
-from collective.mount.writeback import send_timing
+from collective.mount.writeback import pipeline, send_timing
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.send_timing import LONGEST_SECONDS, SendTiming
 from collective.mount.writeback.storage_need import StorageNeed
@@ -23,11 +23,11 @@ CHUNK = 8 * MIB
 class Program:
     """Writes to one file, whose contents arrive the moment they are sent."""
 
-    def __init__(self, size_bytes: int, *, may_rest: bool = True) -> None:
+    def __init__(self, size_bytes: int, *, may_rest: bool = True, ino: int = 1) -> None:
         self.timing = SendTiming(lambda store_id: may_rest)
         base = VersionReference(STORE, b"v" * 16, size_bytes, (b"p" * 32,), b"k" * 32)
         self.table = DirtyTable(StorageNeed(Space, time.monotonic))
-        self.file = self.table.begin(1, STORE, base, 0)
+        self.file = self.table.begin(ino, STORE, base, 0)
         self.seq = 0
         self.stored_bytes = 0
 
@@ -40,7 +40,7 @@ class Program:
         assert self.file.freeze(growing=False, provisional=False) is not None
         self.timing.began(self.file, now)
         self.stored_bytes += self.file.chunks.sending_bytes
-        self.file.settle(self.file.base)
+        self.file.settle(VersionReference(STORE, b"v" * 16, self.file.size_bytes, (b"p" * 32,), b"k" * 32))
 
 
 def test_a_disk_image_in_use_is_sent_rarely() -> None:
@@ -70,6 +70,95 @@ def test_a_download_in_no_order_is_stored_few_times_and_shown_when_it_ends(piece
     assert client.stored_bytes < 3.5 * size_bytes
 
 
+class Torrent:
+    """A client that gives its files their sizes first; and the calls that `WriteBack` makes for them."""
+
+    def __init__(self, count: int, size_bytes: int) -> None:
+        self.files = [Program(0, ino=ino) for ino in range(1, count + 1)]
+        self.timing = self.files[0].timing
+        for one in self.files:
+            one.timing, one.seq = self.timing, 1
+            one.file.truncated(1, size_bytes, 0)
+
+    def write(self, now: float, index: int, offset: int, size_bytes: int) -> None:
+        one = self.files[index]
+        one.table.writers[one.file.ino] = 1
+        one.write(now, offset, size_bytes)
+
+    def close(self, now: float, index: int) -> None:
+        one = self.files[index]
+        if one.table.writers.pop(one.file.ino, 0):
+            if one.file.records and self.timing.is_due(one.file, now):
+                one.send(now)
+            self.timing.closed(one.file.ino)
+
+    def tick(self, now: float) -> None:
+        for one in self.files:
+            if one.file.records and one.file.touched and self.timing.is_over(one.file, now):
+                one.send(now)
+
+
+@pytest.mark.parametrize("seconds_per_piece", [1, 20])
+@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize(("count", "size_bytes"), [(40, 4 * MIB), (6, 5 * CHUNK), (1, 30 * CHUNK)])
+def test_a_torrent_is_stored_few_times_and_whole_when_it_ends(
+    count: int, size_bytes: int, closes: bool, seconds_per_piece: int
+) -> None:
+    """`closes`: each file after each piece."""
+    torrent, piece_bytes, now = Torrent(count, size_bytes), MIB // 4, 1.0
+    pieces = [(index, offset) for index in range(count) for offset in range(0, size_bytes, piece_bytes)]
+    for index, offset in random.Random(1).sample(pieces, len(pieces)):
+        torrent.write(now, index, offset, piece_bytes)
+        if closes:
+            torrent.close(now, index)
+        now += seconds_per_piece
+        torrent.tick(now)
+    for index in range(count):
+        torrent.close(now, index)
+    torrent.tick(now + send_timing.LEFT_SECONDS)
+    assert not any(one.file.records for one in torrent.files)
+    allowed_bytes = send_timing.BURST_BYTES + now * send_timing.WASTE_BYTES_PER_SECOND
+    stored_bytes = sum(one.stored_bytes for one in torrent.files)
+    assert stored_bytes < 4 * count * size_bytes + allowed_bytes
+
+
+def test_a_download_that_is_paused_near_its_end_is_whole_when_it_ends() -> None:
+    torrent, now = Torrent(1, 32 * CHUNK), 1.0
+    for done, piece in enumerate(random.Random(1).sample(range(1024), 1024)):
+        torrent.write(now, 0, piece * MIB // 4, MIB // 4)
+        if done in (950, 970, 990, 1005):
+            torrent.close(now, 0)
+            torrent.tick(now := now + 10)
+    torrent.close(now, 0)
+    torrent.tick(now + send_timing.LEFT_SECONDS)
+    assert not torrent.files[0].file.records
+
+
+def test_a_sparse_copy_goes_when_it_is_closed_beside_a_torrent() -> None:
+    torrent = Torrent(21, CHUNK)
+    for index in range(21):
+        torrent.write(1.0, index, 0, 4096)
+    torrent.tick(2.0)
+    copy = torrent.files[20].file
+    assert copy.records
+    assert torrent.timing.is_due(copy, 2.0, is_closed=True)
+
+
+@pytest.mark.parametrize(("step_bytes", "is_sent"), [(CHUNK, False), (MIB, True)])
+async def test_a_large_download_is_sent_in_the_middle_only_where_it_fills_chunks(
+    world: World, monkeypatch: pytest.MonkeyPatch, step_bytes: int, is_sent: bool
+) -> None:
+    monkeypatch.setattr(pipeline, "GATHERED_MOST_BYTES", 10 * MIB)
+    async with mounted(world, may_rest=True) as mount:
+        number = mount.create(b"film")
+        mount.opened(number)
+        mount.truncate(number, 20 * CHUNK)
+        for piece in range(10):
+            await mount.write(number, piece * step_bytes, b"x" * MIB)
+        assert mount.replay._contents.is_under_way(world.ino(number)) == is_sent
+        mount.truncate(number, 0)
+
+
 def test_changes_of_a_closed_file_go_at_once_unless_they_never_end() -> None:
     """Somebody edits the tags of a song, and again; a program that does so all the time has to wait."""
     song = Program(CHUNK)
@@ -83,8 +172,10 @@ def test_changes_of_a_closed_file_go_at_once_unless_they_never_end() -> None:
     assert not song.timing.is_due(song.file, 9.0)
     assert not song.timing.is_over(song.file, 500.0)
     assert song.timing.is_over(song.file, 600.0)
-    song.timing.tidy(10_000.0)
-    assert song.timing.is_due(song.file, 9.0)
+    for now in range(10_000, 10_008):
+        assert song.timing.is_due(song.file, float(now))
+        song.send(float(now))
+        song.write(float(now), 0, 100)
 
 
 def test_what_is_mostly_new_never_rests() -> None:

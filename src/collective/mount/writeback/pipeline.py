@@ -272,7 +272,8 @@ class WriteBack:
         if file.in_place and not self.journal.space.half_full:
             gathered = GATHERED_MOST_BYTES  # else others would see the file in the middle of a change
         if file.unsent_bytes >= gathered:
-            self._contents.ask(file, growing=True)
+            if self.journal.space.half_full or not self._timing.is_wasteful_download(file, file.touched):
+                self._contents.ask(file, growing=True)
         elif self._timing.is_due_while_growing(file, file.touched) and self._open_transaction(file) is None:
             self._contents.ask(file, growing=file.has_filled_chunk)
 
@@ -319,6 +320,7 @@ class WriteBack:
         journal = self._open_transaction(file)
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
             self._contents.ask(file, last=True)
+        self._timing.closed(ino)
         if journal is not None:
             self._contents.ask(journal, last=True)  # with it others can repair the database
 
@@ -348,7 +350,7 @@ class WriteBack:
         for file in map(self.dirty.get, closing):
             if file is None or file.for_recovery or self._open_transaction(file) is not None:
                 continue
-            if self._timing.is_due(file, self._clock.monotonic()):
+            if self._timing.is_due(file, self._clock.monotonic(), is_closed=True):
                 self._contents.ask_before_close(file)
 
     def released(self, ino: int) -> None:

@@ -14,15 +14,18 @@ what changes now and then at once, and what changes all the time rarely.
 A *stream* (a recording, a download) is appended to an open file. It is sent as its chunks fill, so that each is stored
 and copied once. For readers that follow it elsewhere, a part of a chunk goes at its beginning and where it is slow.
 
-A download that fills a file in no order (a torrent) is wasteful until its end, and must not wait then. So new bytes
-earn *credit*, which pays for a content once programs have left the file.
+A *download* (a torrent) fills the holes of a file in no order. It is wasteful until its end, and must not wait then. So
+new bytes earn *credit*, which pays for a content once programs have left the file; until it is complete, half of that
+is kept for the end. A torrent has many files, so all downloads together may waste only as much as one file.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
+from collective.core.bounded_map import BoundedMap
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.sizes import KIB, MIB
 from collective.mount.writeback.dirty_files import DirtyFile
@@ -36,8 +39,10 @@ FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # what the parts of its chunks may cost
 STREAM_IDLE_SECONDS = 10.0  # downloads arrive in bursts
 STREAM_BYTES = MIB  # a smaller file costs little to store again
 WORTH = 8  # what is new is at least this part of what is stored
-WORTH_IN_PLACE = 2  # … of an open file of several chunks that is overwritten: readers follow only what is appended
+WORTH_IN_PLACE = 2  # … of a download, or an open file of several chunks that is overwritten: readers follow only appends
 CREDIT_PER_BYTE = 2
+COMPLETE_SHARE = 63 / 64  # of a download: the zeros in it stay holes
+MOST_ACCOUNTS = 20_000  # 4 MB
 LEFT_OPEN_SECONDS = 300.0  # longer than a download stalls
 WASTE_BYTES_PER_SECOND = 16 * KIB
 BURST_BYTES = 64 * MIB
@@ -47,28 +52,49 @@ BURST_SECONDS = BURST_BYTES / WASTE_BYTES_PER_SECOND
 LONGEST_SECONDS = 86400.0  # the changes of a day are in the library, whatever that takes
 
 
+@dataclass(slots=True)
+class _Account:
+    """Of a file that was sent with waste or holes."""
+
+    filled_bytes: int  # what it had at first, and all that was new in its contents
+    credit_bytes: int = 0
+    forgiven_at: float = -math.inf  # all that it wasted
+    ends_at: float = math.inf
+    was_closed: bool = False
+    is_complete: bool = False  # it stays so when others make it longer
+
+
 class SendTiming:
     """Of the files of one mount. `may_rest`: whether the journal is safe enough for what changes in a DataStore."""
 
     def __init__(self, may_rest: Callable[[bytes], bool]) -> None:
         self._may_rest = may_rest
-        self._forgiven: dict[int, float] = {}  # ino -> when all that it wasted is forgiven
-        self._credit_bytes: dict[int, int] = {}  # of the same files
+        self._accounts = BoundedMap[int, _Account](MOST_ACCOUNTS)  # by ino
+        self._downloads_forgiven_at = -math.inf
         self._began: dict[int, float] = {}  # ino -> when its last content did, if that was lately
 
-    def is_due(self, file: DirtyFile, now: float) -> bool:
-        """Whether what the file has now may go."""
-        if file.ino not in self._forgiven:
+    def is_due(self, file: DirtyFile, now: float, *, is_closed: bool = False) -> bool:
+        """Whether what the file has now may go. `is_closed`: a program has just closed it."""
+        account = self._account(file, now)
+        is_download = _is_download(file, account, is_open=bool(file.writers) and not is_closed)
+        if account.forgiven_at <= now and not is_download:
             return True  # it wasted nothing lately
-        waste = _waste(file, now, file.chunks.changed_bytes, file.extents.size_bytes)
-        is_paid = waste <= (self._credit_bytes[file.ino] if _is_left(file, now) else 0)
+        waste = _waste(file, now, file.chunks.changed_bytes, file.extents.size_bytes, is_download=is_download)
+        is_paid = waste <= _usable_credit(file, account, now, is_download=is_download)
         if is_paid or not 0 < len(file.records) < MOST_RECORDS or not self._may_rest(file.store_id):
             return True  # without records the library has it all, and learns that it is the last
-        return now >= min(self._forgiven[file.ino] - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
+        forgiven_at = max(account.forgiven_at, self._downloads_forgiven_at if is_download else -math.inf)
+        return now >= min(forgiven_at - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
 
     def is_due_while_open(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file whose writer will go on."""
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
+
+    def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
+        """Whether an open file is a download that should stay in the journal as long as that has room."""
+        is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
+        may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_rest(file.store_id)
+        return may_wait and _is_download(file, self._account(file, now), is_open=True)
 
     def is_due_while_growing(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, after a write: whether the file is a stream that has gathered enough."""
@@ -94,28 +120,62 @@ class SendTiming:
         """A content of the file was frozen."""
         assert file.frozen is not None, "it was frozen"
         self._began[file.ino] = now
-        new_bytes = file.frozen.extents.size_bytes
-        waste = _waste(file, now, file.chunks.sending_bytes, new_bytes)
-        if waste and self._may_rest(file.store_id):
-            self._forgiven[file.ino] = max(now, self._forgiven.get(file.ino, now)) + waste / WASTE_BYTES_PER_SECOND
-        if file.ino in self._forgiven:
-            earned = -waste if _is_left(file, now) else CREDIT_PER_BYTE * new_bytes
-            self._credit_bytes[file.ino] = max(0, self._credit_bytes.get(file.ino, 0) + earned)
+        if not self._may_rest(file.store_id):
+            return
+        account, new_bytes = self._account(file, now), file.frozen.extents.size_bytes
+        is_download = _is_download(file, account, is_open=bool(file.writers))
+        waste = _waste(file, now, file.chunks.sending_bytes, new_bytes, is_download=is_download)
+        has_holes = _has_holes(file, account)
+        if not (waste or has_holes or account.credit_bytes):
+            return
+        seconds = waste / WASTE_BYTES_PER_SECOND
+        if waste <= _usable_credit(file, account, now, is_download=is_download):
+            account.credit_bytes -= waste
+        elif is_download:  # capped, so that one large file does not hold up the others for days
+            forgiven_at = max(now, self._downloads_forgiven_at) + seconds
+            self._downloads_forgiven_at = min(forgiven_at, now + 2 * BURST_SECONDS)
+        account.forgiven_at = max(now, account.forgiven_at) + seconds
+        account.ends_at = max(account.forgiven_at, now + LONGEST_SECONDS if has_holes else now)
+        account.credit_bytes += CREDIT_PER_BYTE * new_bytes
+        account.filled_bytes += new_bytes
+        account.is_complete = not has_holes
+        self._accounts[file.ino] = account
+
+    def closed(self, ino: int) -> None:
+        """The last writer has closed a file, and its content was asked for if it was due."""
+        if (account := self._accounts.get(ino)) is not None and account.filled_bytes:
+            account.was_closed = True
 
     def tidy(self, now: float) -> None:
         """Forget what is over."""
-        for ino in [ino for ino, until in self._forgiven.items() if until <= now]:
-            del self._forgiven[ino], self._credit_bytes[ino]
         for ino in [ino for ino, began in self._began.items() if began + STEP_SECONDS <= now]:
             del self._began[ino]
 
+    def _account(self, file: DirtyFile, now: float) -> _Account:
+        """A blank one, which is not kept, for most files."""
+        if (account := self._accounts.get(file.ino)) is not None and now < account.ends_at:
+            return account
+        return _Account(max(0, file.size_bytes - file.hole_bytes - file.extents.size_bytes))
 
-def _is_left(file: DirtyFile, now: float) -> bool:
-    return now >= file.touched + (LEFT_OPEN_SECONDS if file.writers else LEFT_SECONDS)
+
+def _has_holes(file: DirtyFile, account: _Account) -> bool:
+    """By the account, since a stored content tells only of holes that are whole chunks."""
+    return not account.is_complete and account.filled_bytes + file.extents.size_bytes < COMPLETE_SHARE * file.size_bytes
 
 
-def _waste(file: DirtyFile, now: float, stored_bytes: int, new_bytes: int) -> int:
+def _is_download(file: DirtyFile, account: _Account, *, is_open: bool) -> bool:
+    """At its first close a file may be a whole sparse one. Clients close and reopen files when they have many."""
+    return (is_open or account.was_closed) and _has_holes(file, account)
+
+
+def _usable_credit(file: DirtyFile, account: _Account, now: float, *, is_download: bool) -> int:
+    if now < file.touched + (LEFT_OPEN_SECONDS if file.writers or is_download else LEFT_SECONDS):
+        return 0
+    return max(0, account.credit_bytes - account.filled_bytes) if is_download else account.credit_bytes
+
+
+def _waste(file: DirtyFile, now: float, stored_bytes: int, new_bytes: int, *, is_download: bool) -> int:
     """What a content of the file stores beyond what it is worth."""
-    goes_on = file.writers and not _is_left(file, now)
-    is_in_place = goes_on and file.size_bytes > MAX_CHUNK_SIZE_BYTES and not file.only_grew
+    goes_on = file.writers and now < file.touched + LEFT_OPEN_SECONDS
+    is_in_place = is_download or (goes_on and file.size_bytes > MAX_CHUNK_SIZE_BYTES and not file.only_grew)
     return max(0, max(stored_bytes, LEAST_BYTES) - (WORTH_IN_PLACE if is_in_place else WORTH) * new_bytes)
