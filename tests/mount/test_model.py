@@ -523,8 +523,11 @@ class FileSystemModel(RuleBasedStateMachine):
         self.files.listings.releasedir(handle)
         assert len(dict(listed)) == len(listed)
         assert [name for name, _ in listed[:2]] == [b".", b".."]
-        expected = [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
-        assert kernel_listing.listed(self.files, ino) == expected
+
+        async def as_kernel() -> list[tuple[bytes, int, int]]:
+            return kernel_listing.listed(self.files, ino)
+
+        assert self.runner.run(as_kernel()) == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
         return dict(listed[2:])
 
     def _content(self, node: Node) -> bytes:
