@@ -117,3 +117,13 @@ async def test_opening_a_folder_reads_none_of_the_names_whose_removal_is_unsent(
     with patch.object(mount.writing.view.leased, "list", wraps=mount.writing.view.leased.list) as asked:
         files.opendir(parent)
     assert asked.call_count == 1
+
+
+async def test_what_is_put_into_the_trash_is_listed_in_its_real_folder(home: Home) -> None:
+    mount = await home.mount()
+    files = mount.files
+    await create(mount, top(mount), b"film")
+    assert names(mount, top(mount)) == [b"film"]
+    info = files.lookup(files.lookup(files.root_ino, b".Trash-1000").ino, b"info")
+    await create(mount, info.ino, b"film.trashinfo")
+    assert names(mount, top(mount)) == [b".Trash-1000-alice", b"film"]

@@ -22,6 +22,7 @@ from collective.catalog.models import Node
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.idle_timer import IdleTimer
+from collective.mount.changes.trash import is_trash
 from collective.mount.files.dirents import Dirents
 from collective.mount.files.handles import HandleTable
 from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache
@@ -382,6 +383,8 @@ class Listings:
         self.name_changed(*old, is_new=False)
 
     def _update_cached(self, ino: int, name: bytes) -> None:
+        if is_trash(ino):  # the name lies in a real folder, which may have been made for it
+            self.drop_cached()
         if (listing := self._cached.get(ino)) is None:
             return
         try:
