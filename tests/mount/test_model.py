@@ -516,6 +516,10 @@ class FileSystemModel(RuleBasedStateMachine):
                 assert self._content(node) == file.read()
 
     def _list(self, ino: int) -> dict[bytes, Node]:
+        async def as_kernel() -> list[tuple[bytes, int, int]]:
+            return kernel_listing.listed(self.files, ino)
+
+        by_kernel = self.runner.run(as_kernel())  # first: contents are sent while the event loop runs
         handle = self.files.opendir(ino)
         listed: list[tuple[bytes, Node]] = []
         while entries := self.files.listings.readdir(handle, len(listed)):
@@ -523,11 +527,7 @@ class FileSystemModel(RuleBasedStateMachine):
         self.files.listings.releasedir(handle)
         assert len(dict(listed)) == len(listed)
         assert [name for name, _ in listed[:2]] == [b".", b".."]
-
-        async def as_kernel() -> list[tuple[bytes, int, int]]:
-            return kernel_listing.listed(self.files, ino)
-
-        assert self.runner.run(as_kernel()) == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
+        assert by_kernel == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
         return dict(listed[2:])
 
     def _content(self, node: Node) -> bytes:
