@@ -155,7 +155,7 @@ def test_saves_in_an_outage_take_few_batches_and_do_not_pile_up(world: World) ->
         runner.run(save_repeatedly())
 
 
-@pytest.mark.parametrize("seed", seeds(2, 25))
+@pytest.mark.parametrize("seed", seeds(2, 25, [66]))
 def test_a_file_that_is_saved_by_rename_is_always_whole(world: World, seed: int) -> None:
     for number in range(seed * STORIES_PER_SEED, (seed + 1) * STORIES_PER_SEED):
         story = Story(world, number)

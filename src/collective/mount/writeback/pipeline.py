@@ -734,11 +734,15 @@ class WriteBack:
     def _mark_in_doubt(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journal which renames and links are sent without their file's whole content. After a crash the next mount
         would take them for unsent, and might cancel them while the coordinator still commits the batch."""
+        completed: set[int] = set()  # by this batch: a removed file has no flushes to ask
         for item in batch:
+            write = item.operation.set_content
+            if item.change is not None and not (write.provisional or item.change.content_discarded):
+                completed.add(write.inode)
             if not (number := named_by(item.operation)) or item.of_directory:
                 continue
             if (file := self.dirty.find(queue.store_id, number)) is None:
-                has_content = not is_empty(self._library, queue.store_id, number)
+                has_content = number in completed or not is_empty(self._library, queue.store_id, number)
             else:
                 ahead = (one for one in self._contents.flushes_of(file.ino) if one.item.ticket < item.ticket)
                 has_content = any(one.is_final and one.covers(file) for one in ahead)
