@@ -119,7 +119,7 @@ def test_a_torrent_is_stored_few_times_and_whole_when_it_ends(
     assert not any(one.file.records for one in torrent.files)
     allowed_bytes = send_timing.BURST_BYTES + now * send_timing.WASTE_BYTES_PER_SECOND
     stored_bytes = sum(one.stored_bytes for one in torrent.files)
-    assert stored_bytes < 4 * count * size_bytes + allowed_bytes
+    assert stored_bytes < (6 if closes else 4) * count * size_bytes + allowed_bytes
 
 
 def test_a_download_that_is_paused_near_its_end_is_whole_when_it_ends() -> None:
@@ -131,6 +131,29 @@ def test_a_download_that_is_paused_near_its_end_is_whole_when_it_ends() -> None:
             torrent.tick(now := now + 10)
     torrent.close(now, 0)
     torrent.tick(now + send_timing.LEFT_SECONDS)
+    assert not torrent.files[0].file.records
+
+
+@pytest.mark.parametrize(("count", "size_bytes"), [(4, 4 * CHUNK), (500, 20_000)])
+def test_a_few_sparse_images_or_small_files_do_not_wait_for_each_other(count: int, size_bytes: int) -> None:
+    images = Torrent(count, size_bytes)
+    for now in (1.0, 2.0, 3.0):
+        for index in range(count):
+            for offset in range(0, size_bytes, CHUNK):
+                images.write(now, index, offset, 4096)
+            images.close(now, index)
+    assert not any(one.file.records for one in images.files)
+
+
+def test_zeros_count_towards_the_end_of_a_download() -> None:
+    torrent = Torrent(1, 32 * CHUNK)
+    for done, piece in enumerate(random.Random(1).sample(range(256), 256)):
+        if done % 6 == 1:
+            torrent.files[0].file.zeros_bytes += MIB
+        else:
+            torrent.write(1.0 + done, 0, piece * MIB, MIB)
+            torrent.close(1.0 + done, 0)
+    torrent.tick(257 + send_timing.LEFT_SECONDS)
     assert not torrent.files[0].file.records
 
 

@@ -113,6 +113,7 @@ class FileContents:
             async with self._holding_again(node):
                 await self._room_for_zeros(node, offset, end)
             file = self._begin(node)
+            file.zeros_bytes += len(data)
             self._extend(file, file.size_bytes + len(data) if is_append else end)
         else:
             if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):

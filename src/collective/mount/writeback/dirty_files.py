@@ -127,6 +127,7 @@ class DirtyFile:
     unsent_bytes: int = 0  # written since the last flush began …
     unsent_since: float = math.inf  # … from this monotonic time on …
     reached_back_bytes: int = 0  # … and how far before the end one of those writes began
+    zeros_bytes: int = 0  # written into holes, which stay holes; `SendTiming` takes the count
     may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 

@@ -16,7 +16,7 @@ and copied once. For readers that follow it elsewhere, a part of a chunk goes at
 
 A *download* (a torrent) fills the holes of a file in no order. It is wasteful until its end, and must not wait then. So
 new bytes earn *credit*, which pays for a content once programs have left the file; until it is complete, half of that
-is kept for the end. A torrent has many files, so all downloads together may waste only as much as one file.
+is kept for the end. Many downloads at a time, as of one torrent, may together waste only as much as one file.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ STREAM_BYTES = MIB  # a smaller file costs little to store again
 WORTH = 8  # what is new is at least this part of what is stored
 WORTH_IN_PLACE = 2  # … of a download, or a large open file that is overwritten: readers follow only appends
 CREDIT_PER_BYTE = 2
-COMPLETE_SHARE = 63 / 64  # of a download: the zeros in it stay holes
+COMPLETE_SHARE = 63 / 64  # of a download: a client may leave out what it was not asked for
+MANY_DOWNLOADS = 6  # fewer may be some disk images, which should not wait for each other
 MOST_ACCOUNTS = 20_000  # 4 MB
 LEFT_OPEN_SECONDS = 300.0  # longer than a download stalls
 WASTE_BYTES_PER_SECOND = 16 * KIB
@@ -70,6 +71,7 @@ class SendTiming:
     def __init__(self, may_rest: Callable[[bytes], bool]) -> None:
         self._may_rest = may_rest
         self._accounts = BoundedMap[int, _Account](MOST_ACCOUNTS)  # by ino
+        self._downloads = BoundedMap[int, float](MANY_DOWNLOADS)  # ino -> when its last content began
         self._downloads_forgiven_at = -math.inf
         self._began: dict[int, float] = {}  # ino -> when its last content did, if that was lately
 
@@ -128,18 +130,25 @@ class SendTiming:
         has_holes = _has_holes(file, account)
         if not (waste or has_holes or account.credit_bytes):
             return
-        seconds = waste / WASTE_BYTES_PER_SECOND
         if waste <= _usable_credit(file, account, now, is_download=is_download):
             account.credit_bytes -= waste
-        elif is_download:  # capped, so that one large file does not hold up the others for days
-            forgiven_at = max(now, self._downloads_forgiven_at) + seconds
-            self._downloads_forgiven_at = min(forgiven_at, now + 2 * BURST_SECONDS)
-        account.forgiven_at = max(now, account.forgiven_at) + seconds
+        elif is_download:
+            self._charge_downloads(file.ino, waste, now)
+        own_waste = _waste(file, now, file.chunks.sending_bytes, new_bytes, is_download=False)
+        account.forgiven_at = max(now, account.forgiven_at) + own_waste / WASTE_BYTES_PER_SECOND
         account.ends_at = max(account.forgiven_at, now + LONGEST_SECONDS if has_holes else now)
         account.credit_bytes += CREDIT_PER_BYTE * new_bytes
-        account.filled_bytes += new_bytes
+        account.filled_bytes += new_bytes + file.zeros_bytes
+        file.zeros_bytes = 0
         account.is_complete = not has_holes
         self._accounts[file.ino] = account
+
+    def _charge_downloads(self, ino: int, waste: int, now: float) -> None:
+        """Where they are many. The debt is capped, so that one large file does not hold up the others for days."""
+        self._downloads[ino] = now
+        if len(self._downloads) == MANY_DOWNLOADS and now < min(self._downloads.values()) + LONGEST_SECONDS:
+            forgiven_at = max(now, self._downloads_forgiven_at) + waste / WASTE_BYTES_PER_SECOND
+            self._downloads_forgiven_at = min(forgiven_at, now + 2 * BURST_SECONDS)
 
     def closed(self, ino: int) -> None:
         """The last writer has closed a file, and its content was asked for if it was due."""
@@ -160,7 +169,9 @@ class SendTiming:
 
 def _has_holes(file: DirtyFile, account: _Account) -> bool:
     """By the account, since a stored content tells only of holes that are whole chunks."""
-    return not account.is_complete and account.filled_bytes + file.extents.size_bytes < COMPLETE_SHARE * file.size_bytes
+    filled_bytes = account.filled_bytes + file.extents.size_bytes + file.zeros_bytes
+    is_large = file.size_bytes > STREAM_BYTES
+    return is_large and not account.is_complete and filled_bytes < COMPLETE_SHARE * file.size_bytes
 
 
 def _is_download(file: DirtyFile, account: _Account, *, is_open: bool) -> bool:
