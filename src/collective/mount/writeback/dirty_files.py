@@ -30,7 +30,7 @@ from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
 Base = Inline | VersionReference
 IN_FIRST_WRITE = -1
 """For a base record's seq: there is none, a file that had nothing says so in its first write."""
-LAST_BLOCK_BYTES = 64 * KIB
+LAST_BLOCK_BYTES = 64 * KIB  # above the blocks of encrypting file systems: gocryptfs has 4 KiB
 _NEVER = 1 << 62
 _NOTHING = Inline(b"")
 
@@ -127,7 +127,7 @@ class DirtyFile:
     unsent_bytes: int = 0  # written since the last flush began …
     unsent_since: float = math.inf  # … from this monotonic time on …
     reached_back_bytes: int = 0  # … and how far before the end one of those writes began
-    zeros_bytes: int = 0  # written into holes, which stay holes; `SendTiming` takes the count
+    zeros_bytes: int = 0  # zeros written into holes, which store nothing; reset by `SendTiming.began`
     may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 
@@ -164,8 +164,8 @@ class DirtyFile:
 
     @property
     def slack_bytes(self) -> int:
-        """So much of its end may be written again with an append. Encrypting file systems do that to their last block.
-        Nothing of a file that hardly grows: that is an update, which others should not see in part."""
+        """How far before the end a write may begin and still count as an append: encrypting file systems rewrite their
+        last block. 0 for a file that hardly grows, since that is an update, which others should not see in part."""
         return LAST_BLOCK_BYTES if self.grown_bytes > LAST_BLOCK_BYTES else 0
 
     @property

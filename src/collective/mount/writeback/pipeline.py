@@ -274,7 +274,7 @@ class WriteBack:
         if file.unsent_bytes >= gathered:
             if self.journal.space.half_full or not self._timing.is_wasteful_download(file, file.touched):
                 self._contents.ask(file, growing=True)
-        elif self._timing.is_due_while_growing(file, file.touched) and self._open_transaction(file) is None:
+        elif self._timing.is_due_while_growing(file, file.touched) and self._transaction_journal(file) is None:
             self._contents.ask(file, growing=file.has_filled_chunk)
 
     async def room_at_nodes(self, more: Callable[[], int]) -> None:
@@ -317,15 +317,15 @@ class WriteBack:
             return
         if file.for_recovery:
             return  # it is removed in a moment, or left behind by a program that died
-        journal = self._open_transaction(file)
+        journal = self._transaction_journal(file)
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
             self._contents.ask(file, last=True)
         self._timing.closed(ino)
         if journal is not None:
             self._contents.ask(journal, last=True)  # with it others can repair the database
 
-    def _open_transaction(self, file: DirtyFile) -> DirtyFile | None:
-        """The journal of a database that is half changed."""
+    def _transaction_journal(self, file: DirtyFile) -> DirtyFile | None:
+        """The rollback journal or log of a database that is in the middle of a transaction."""
         return self._journal_of(file.ino) if file.in_place else None
 
     def synced(self, ino: int) -> None:
@@ -348,7 +348,7 @@ class WriteBack:
     def _send_closing(self) -> None:
         closing, self._closing = self._closing, {}
         for file in map(self.dirty.get, closing):
-            if file is None or file.for_recovery or self._open_transaction(file) is not None:
+            if file is None or file.for_recovery or self._transaction_journal(file) is not None:
                 continue
             if self._timing.is_due(file, self._clock.monotonic(), is_closed=True):
                 self._contents.ask_before_close(file)
@@ -680,7 +680,7 @@ class WriteBack:
         for file in unsent:
             if self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now, open_files):
                 continue
-            if not file.writers or self._open_transaction(file) is None:
+            if not file.writers or self._transaction_journal(file) is None:
                 self._contents.ask(file, last=not file.writers)
         self._timing.tidy(now)
         self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)

@@ -11,12 +11,13 @@ waits there:
 What was wasted is forgiven at WASTE_BYTES_PER_SECOND, which bounds how fast one file can fill the nodes. So others see
 what changes now and then at once, and what changes all the time rarely.
 
-A *stream* (a recording, a download) is appended to an open file. It is sent as its chunks fill, so that each is stored
+A *stream* (a recording, a long log) is appended to an open file. It is sent as its chunks fill, so that each is stored
 and copied once. For readers that follow it elsewhere, a part of a chunk goes at its beginning and where it is slow.
 
-A *download* (a torrent) fills the holes of a file in no order. It is wasteful until its end, and must not wait then. So
-new bytes earn *credit*, which pays for a content once programs have left the file; until it is complete, half of that
-is kept for the end. Many downloads at a time, as of one torrent, may together waste only as much as one file.
+A *download* is a sparse file that is being written, as when a torrent client fills its holes in no order. It is
+wasteful until its end, and must not wait then. So new bytes earn *credit*, which pays for a content once programs have
+left the file; until it is complete, half of that is kept for the end. From MANY_DOWNLOADS on, all together may waste
+only as much as one file.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ IDLE_SECONDS_PER_FILE = 0.01  # with many open files: one that only waits for it
 STEP_SECONDS = 1.0  # between two contents of a file that stays open: each is an entry that every home keeps
 FOLLOWED_SECONDS = 5.0  # between two contents of a stream
 FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # what the parts of its chunks may cost
-STREAM_IDLE_SECONDS = 10.0  # downloads arrive in bursts
+STREAM_IDLE_SECONDS = 10.0  # what comes from a network arrives in bursts
 STREAM_BYTES = MIB  # a smaller file costs little to store again
 WORTH = 8  # what is new is at least this part of what is stored
 WORTH_IN_PLACE = 2  # … of a download, or a large open file that is overwritten: readers follow only appends
