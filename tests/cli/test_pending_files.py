@@ -23,7 +23,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound, Refused
 from collective.core.observe import SILENT
 from collective.core.sizes import MIB
-from collective.daemon.commands import save_pending
+from collective.daemon.commands import fetch_file, save_pending
 from collective.daemon.unsent_changes import ChangeDescription, UnsentJournal
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
@@ -223,6 +223,19 @@ async def test_a_failed_fetch_counts_unless_the_file_is_in_the_owners_feed_by_th
         world.refuse(feed_pb2.Layout(version_id=version), create=create)
     monkeypatch.setattr(save_pending, "fetch_file", fetch)
     assert await save(tmp_path) == ({}, ["answered"])
+
+
+@pytest.mark.usefixtures("journal")
+async def test_a_fetch_that_breaks_off_leaves_no_partial_file(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The command takes only an empty folder, so it would never be continued."""
+    create = {"inode": 100, "parent": 1, "name": b"film", "mode": 0o100644, "content": {"version_id": b"v" * 16}}
+    world.refuse(feed_pb2.Layout(version_id=b"v" * 16), create=create)
+    side = Mock(reader=world.bob.reader, fetcher=AsyncMock())
+    monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(side))
+    monkeypatch.setattr(fetch_file, "verified_bytes", AsyncMock(side_effect=NotFound("no chunk")))
+    assert await save(tmp_path) == ({}, ["film"])
 
 
 @pytest.mark.usefixtures("journal")

@@ -51,11 +51,13 @@ async def fetch_file(
     on_refused: Callable[[], None] = lambda: None,
     *,
     keeps_copy: bool = False,
+    is_resumable: bool = True,
     taken: Container[Path] = (),
 ) -> int:
     """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left. `on_refused`
     is called where the disk does not let this user set one of them. `keeps_copy`: a whole copy at `target`
     stays, if every chunk of it is right. `taken`: other targets, which the partial file must not replace.
+    `is_resumable`: the partial file stays after a failure.
 
     It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
     it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt,
@@ -77,8 +79,10 @@ async def fetch_file(
                 return node.size_bytes
     # named after the version: what is right in it already is not fetched again
     (partial,) = _free_partial_names([target], f".part-{content.version_id.hex()[:12]}", taken)
-    with writing_to(target), open_partial(partial) as descriptor:
+    with writing_to(target), open_partial(partial) as descriptor, contextlib.ExitStack() as cleanup:
         _lock(descriptor, partial, target)
+        if not is_resumable:
+            cleanup.callback(partial.unlink, missing_ok=True)
         start = await verified_bytes(source, descriptor, advance)
         os.ftruncate(descriptor, start)
         os.lseek(descriptor, start, os.SEEK_SET)

@@ -101,7 +101,7 @@ async def _save_queued(side: ReadSide, queued: QueuedLinks, node: Node, target: 
     if not queued.is_only_queued(node):
         return False
     try:
-        await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, taken=taken)
+        await fetch_file(side.fetcher, queued, node, target, {}, lambda done: None, is_resumable=False, taken=taken)
     except CollectiveError as error:
         if not queued.is_only_queued(node):
             return False
