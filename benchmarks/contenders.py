@@ -226,6 +226,7 @@ class Collective:
     pledge: str = "20GB"
     name: str = "collective"
     nodes: FurtherNodes = field(default_factory=FurtherNodes)
+    writable: bool = False
     put_seconds: dict[str, float] = field(default_factory=dict)
     alice: DemoHome = field(init=False)
     bob: DemoHome = field(init=False)
@@ -234,7 +235,7 @@ class Collective:
     def __post_init__(self) -> None:
         self.folder.mkdir(parents=True)
         self.alice, self.bob = (DemoHome(name, self.folder / name, self.pledge, _silent) for name in ("alice", "bob"))
-        self.client = DemoMount(self.bob, self.folder / "mount", options=())
+        self.client = DemoMount(self.bob, self.folder / "mount", options=(), read_only=not self.writable)
 
     def start(self) -> None:
         alice, bob = self.alice, self.bob
@@ -258,7 +259,7 @@ class Collective:
         for home in (alice, bob):
             wait_until(partial(home.has_peers, 1), f"{home.name} meeting the other")
         alice.run("datastore", "create", "/media/bench", "--strategy", "media", "--replicas", "1")
-        alice.run("datastore", "grant", "/media/bench", "read", bob.identity)
+        alice.run("datastore", "grant", "/media/bench", "read+write+delete" if self.writable else "read", bob.identity)
         for part in self.parts:
             print(f"storing {part}; 10,000 files take some minutes: an entry, synced, each", file=sys.stderr)
             done = alice.ask("put", str(self.source / part), f"/media/bench/{part}", timeout_seconds=3600)

@@ -101,6 +101,7 @@ def main() -> None:
     parser.add_argument(
         "--cores", type=float, default=0.0, help="of a small server: what each contender may use in all"
     )
+    parser.add_argument("--friend", action="store_true", help="collective writes into another home's DataStore")
     parser.add_argument("--folder", type=Path, help="where to work (default: a new folder in TMPDIR)")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, _interrupt)
@@ -112,12 +113,12 @@ def main() -> None:
         arguments.folder.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix="collective-bench-", dir=arguments.folder))
     document: dict[str, Any] = {"machine": machine(), "cores": arguments.cores, "rounds": arguments.rounds}
-    document["results"] = {}
+    document |= {"friend": arguments.friend, "results": {}}
     quota = Quota(arguments.cores) if arguments.cores else None
     try:
         for parts in (PARTS, WRITING):
             if pages := [what for what in wanted if what in parts]:
-                rounds(pages, only, folder, arguments.rounds, arguments.size, document["results"], quota)
+                rounds(pages, only, folder, arguments, document["results"], quota)
         if "memory" in wanted and "collective" in only:
             document["results"]["memory"] = measure_memory(folder, note)
     except CollectiveError as error:
@@ -135,13 +136,12 @@ def rounds(
     wanted: list[str],
     only: list[str],
     folder: Path,
-    count: int,
-    big_bytes: int,
+    arguments: argparse.Namespace,
     results: dict[str, Any],
     quota: Quota | None,
 ) -> None:
     """Start the contenders, let them take turns, fill `results`; everything is stopped whatever happens."""
-    writing = wanted[0] in WRITING
+    writing, count, big_bytes = wanted[0] in WRITING, arguments.rounds, arguments.size
     parts = tuple(sorted({part for what in wanted for part in PARTS.get(what, ())}))
     source = folder / ("written" if writing else "source")
     source.mkdir()
@@ -154,7 +154,7 @@ def rounds(
             make_source(part, source, big_bytes)
     with ExitStack() as stack:
         if writing:
-            contenders = make_writing_contenders(only, source, folder)
+            contenders = make_writing_contenders(only, source, folder, at_friend=arguments.friend)
         else:
             contenders = make_contenders(only, source, folder, parts)
         for contender in contenders:
@@ -170,7 +170,7 @@ def rounds(
                     note(f"{what} {number + 1}/{count} {contender.name}: {row}")
             results[what] = summary(what, rows)
         for contender in contenders:
-            if isinstance(contender, Collective) and not contender.nodes.count:
+            if isinstance(contender, Collective) and not (writing or contender.nodes.count):
                 results["put_seconds"] = contender.put_seconds
 
 
@@ -188,7 +188,7 @@ def make_contenders(only: list[str], source: Path, folder: Path, parts: tuple[st
     return [make[name]() for name in NAMES if name in only]
 
 
-def make_writing_contenders(only: list[str], source: Path, folder: Path) -> list[Contender]:
+def make_writing_contenders(only: list[str], source: Path, folder: Path, *, at_friend: bool) -> list[Contender]:
     """As above, each with a folder of its own that may be written to."""
     make: dict[str, Callable[[Path], Contender]] = {
         "collective": lambda own: CollectiveAtHome(own, folder / "w-collective"),
@@ -201,6 +201,8 @@ def make_writing_contenders(only: list[str], source: Path, folder: Path) -> list
         "rclone full": lambda own: Rclone(own, folder / "w-rclone-full", "full", writable=True),
         "glusterfs": lambda own: Gluster(own, folder / "w-glusterfs"),
     }
+    if at_friend:
+        make["collective"] = lambda own: Collective(own, folder / "w-collective", (), writable=True)
     made = []
     for name in NAMES:
         if name in only:
