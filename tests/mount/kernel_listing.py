@@ -48,3 +48,12 @@ def listed(files, ino: int, count: int = 3) -> list[tuple[bytes, int, int]]:
         position = entries[-1][0]
     files.listings.releasedir(handle)
     return found
+
+
+def remaining(files, handle: int, position: int = 0) -> list:
+    """(name, node) of all entries after `position`. The kernel is not taken to have cached them."""
+    found = []
+    while entries := files.listings.readdir(handle, position):
+        found += [entry[1:] for entry in entries]
+        position = entries[-1][0]
+    return found

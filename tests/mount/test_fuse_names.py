@@ -45,7 +45,7 @@ async def test_a_listing_tells_what_a_name_stands_for_when_it_is_read(media: Pat
 
 
 async def test_an_nfs_client_that_removes_each_page_empties_the_folder(media: Path) -> None:
-    """The server opens the folder anew for each page."""
+    """The server opens the folder anew for each page. Another program lists it in between."""
 
     def work() -> None:
         (folder := media / "photos").mkdir()
@@ -61,6 +61,7 @@ async def test_an_nfs_client_that_removes_each_page_empties_the_folder(media: Pa
             for _, _, name in page:
                 (folder / name).unlink()
             position = page[-1][1]
+            os.listdir(folder)
         assert os.listdir(folder) == []
 
     await away(work)

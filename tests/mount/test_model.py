@@ -516,15 +516,13 @@ class FileSystemModel(RuleBasedStateMachine):
                 assert self._content(node) == file.read()
 
     def _list(self, ino: int) -> dict[bytes, Node]:
-        async def as_kernel() -> list[tuple[bytes, int, int]]:
-            return kernel_listing.listed(self.files, ino)
+        async def both_ways() -> tuple[list[tuple[bytes, int, int]], list[tuple[bytes, Node]]]:
+            handle = self.files.opendir(ino)
+            found = kernel_listing.listed(self.files, ino), kernel_listing.remaining(self.files, handle)
+            self.files.listings.releasedir(handle)
+            return found
 
-        by_kernel = self.runner.run(as_kernel())  # first: contents are sent while the event loop runs
-        handle = self.files.opendir(ino)
-        listed: list[tuple[bytes, Node]] = []
-        while entries := self.files.listings.readdir(handle, len(listed)):
-            listed += [(name, node) for _, name, node in entries]
-        self.files.listings.releasedir(handle)
+        by_kernel, listed = self.runner.run(both_ways())
         assert len(dict(listed)) == len(listed)
         assert [name for name, _ in listed[:2]] == [b".", b".."]
         assert by_kernel == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]

@@ -62,20 +62,48 @@ async def test_at_a_friend_s_the_owner_s_names_are_listed_at_once(home: Home) ->
     assert names(mount, top(mount)) == [b"a", b"b"]
 
 
-@pytest.mark.parametrize("seed", seeds(3, 10))
+async def test_at_a_friend_s_only_commits_have_a_folder_read_again_and_without_attributes(home: Home) -> None:
+    (mount, _), alices = await mount_of_bob(home), await home.mount()
+    files, parent = mount.files, top(mount)
+    assert names(mount, parent) == []
+    await create(mount, parent, b"b", flags=0)
+    await mount.settled()
+    home.coordinator.holders.clear()
+    await create(alices, top(alices), b"c")
+    await alices.settled()
+    assert not files.listings.needs_attributes(files.opendir(parent), 0)
+    assert names(mount, parent) == [b"b", b"c"]
+    with patch.object(mount.writing.view, "list", wraps=mount.writing.view.list) as asked:
+        await files.rename((parent, b"b"), (parent, b"a"), 0)
+        assert names(mount, parent) == [b"a", b"c"]
+    assert asked.call_count == 1  # by opendir
+
+
+async def test_a_name_that_leaves_the_overlay_without_a_commit_leaves_the_listing(home: Home) -> None:
+    """As after a refusal."""
+    mount, _ = await mount_of_bob(home)
+    await create(mount, top(mount), b"a", flags=0)
+    assert names(mount, top(mount)) == [b"a"]
+    mount.writing.view.overlay.settle(range(100))
+    assert names(mount, top(mount)) == []
+
+
+@pytest.mark.parametrize("seed", seeds(4, 20))
 async def test_listings_beside_changes_have_each_lasting_name_once(home: Home, seed: int) -> None:
-    """Several at a time; the kernel may pass on only a part of a reply."""
-    mount, random = await home.mount(), Random(seed)
+    """Several at a time; the kernel may pass on only a part of a reply. Odd seeds are at a friend's."""
+    mount, random = (await mount_of_bob(home))[0] if seed % 2 else await home.mount(), Random(seed)
     files, parent = mount.files, top(mount)
     present: set[bytes] = set()
     under_way: list[tuple[int, int, list[bytes], set[bytes], set[bytes]]] = []
     for _ in range(400):
         name, step = b"%d" % random.randrange(15), random.random()
         if step < 0.15:
-            await (files.unlink(parent, name) if name in present else create(mount, parent, name))
+            await (files.unlink(parent, name) if name in present else create(mount, parent, name, flags=0))
             present ^= {name}
             for *_, owed, _ in under_way:
                 owed.discard(name)
+        elif step < 0.16:
+            await mount.settled()
         elif step < 0.25:
             assert names(mount, parent) == sorted(present) == names_in(mount, parent)
         elif step < 0.4 or not under_way:
@@ -92,17 +120,6 @@ async def test_listings_beside_changes_have_each_lasting_name_once(home: Home, s
                 assert got == sorted(set(got))
                 assert owed <= set(got) <= allowed
                 files.listings.releasedir(handle)
-
-
-async def test_a_listing_that_has_ended_is_continued_at_an_earlier_position(home: Home) -> None:
-    """NFS-Ganesha reads ahead, and again from its client's position when the folder has changed."""
-    mount = await home.mount()
-    files, parent = mount.files, top(mount)
-    for name in (b"a", b"b", b"c", b"d"):
-        await create(mount, parent, name)
-    assert names(mount, parent) == [b"a", b"b", b"c", b"d"]
-    await files.unlink(parent, b"a")
-    assert [entry[:2] for entry in request(files, files.opendir(parent), 4)] == [(5, b"c"), (6, b"d")]
 
 
 async def test_opening_a_folder_reads_none_of_the_names_whose_removal_is_unsent(home: Home) -> None:

@@ -28,6 +28,7 @@ from home_in_memory import (
     make_home,
     mount_in_memory,
 )
+from kernel_listing import remaining, request
 from memory_library import MemorySource, until
 from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation, put
@@ -178,9 +179,7 @@ async def create(mount: Mount, parent: int, name: bytes, data: bytes = b"", flag
 
 def names_in(mount: Mount, ino: int) -> list[bytes]:
     handle = mount.files.opendir(ino)
-    found: list[bytes] = []
-    while entries := mount.files.listings.readdir(handle, len(found)):
-        found += [name for _, name, _ in entries]
+    found = [name for name, _ in remaining(mount.files, handle)]
     mount.files.listings.releasedir(handle)
     return found[2:]  # without . and ..
 
@@ -1748,43 +1747,14 @@ async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_t
     for name in (b"a", b"b", b"c", b"d", b"e"):
         await create(mount, top(mount), name)
     handle = mount.files.opendir(top(mount))
-    mount.files.listings.note_listed(
-        handle, 0, [*mount.files.listings.readdir(handle, 0), mount.files.listings.readdir(handle, 2)[0]]
-    )
+    position = request(mount.files, handle, 0)[-1][0]
     await create(mount, top(mount), b"saving")
     for old, new in ((b"a", b"x"), (b"saving", b"b"), (b"c", b"c~"), (b"d", b"y")):
         await mount.files.rename((top(mount), old), (top(mount), new), 0)
     await mount.files.unlink(top(mount), b"e")
     for name in (b"c", b"e", b"new"):
         await create(mount, top(mount), name)
-    rest: list[bytes] = []
-    while entries := mount.files.listings.readdir(handle, 3 + len(rest)):
-        rest += [name for _, name, _ in entries]
-    assert rest == [b"b", b"c", b"c~", b"e", b"y"]
-
-
-async def test_a_new_handle_continues_the_latest_listing_of_its_folder(home: Home) -> None:
-    """Not an older one that was closed later, which lacks a name."""
-    mount = await home.mount()
-    listings = mount.files.listings
-
-    def read(handle: int, position: int, count: int) -> list[bytes]:
-        entries = listings.readdir(handle, position)[:count]
-        listings.note_listed(handle, position, entries)
-        return [name for _, name, _ in entries]
-
-    for name in (b"a", b"c", b"d"):
-        await create(mount, top(mount), name)
-    older, newer, later, last = (mount.files.opendir(top(mount)) for _ in range(4))
-    assert read(older, 0, 2) + read(older, 2, 3) == [b".", b"..", b"a", b"c", b"d"]
-    await create(mount, top(mount), b"b")
-    assert read(newer, 0, 2) + read(newer, 2, 1) == [b".", b"..", b"a"]
-    listings.releasedir(older)
-    await mount.files.unlink(top(mount), b"a")
-    assert read(later, 3, 1) == [b"b"]
-    assert read(newer, 3, 2) == [b"b", b"c"]
-    listings.releasedir(later)
-    assert read(last, 4, 3) == [b"c", b"d"]
+    assert [name for name, _ in remaining(mount.files, handle, position)] == [b"b", b"c", b"c~", b"e", b"y"]
 
 
 async def change_a_file(mount: Mount, random: Random) -> None:

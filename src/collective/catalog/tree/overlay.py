@@ -55,6 +55,7 @@ class Overlay:
         self.fresh: dict[int, FreshOverride] = {}
         self.places: dict[int, NameOverride] = {}  # by ino, a name that was given here
         self.kept: dict[int, RetainedInode] = {}
+        self.dropped_overrides = 0
         self._touched = OverridesBySeq()  # by operations that are not settled
         self._unpacked: set[NodeOverride] = set()
 
@@ -148,6 +149,7 @@ class Overlay:
         return shown
 
     def _forget(self, override: Override) -> None:
+        self.dropped_overrides += 1
         match override:
             case NodeOverride():
                 del self.nodes[override.ino]

@@ -75,7 +75,7 @@ class TreeChanges:
         self._write_back = write_back
         self._rules = rules
         self._wall_ns = wall_ns
-        self.is_overlaid = view.is_overlaid
+        self.revision = view.revision
         self._places = TrashPlaces(view.trash, view, self.make)
 
     # ------------------------------------------------------------------ names

@@ -194,9 +194,9 @@ class TreeView:
             return entries
         return [(name, self._named(node)) for name, node in entries]
 
-    def is_overlaid(self, ino: int) -> bool:
-        """Whether a directory's names may differ from the database's, and so change without `change_counter`."""
-        return is_trash(ino) or ino in self.overlay.names or ino in self.overlay.fresh
+    def revision(self) -> int:
+        """Grows with a change of the database, and when the overlay uncovers some of it: that may have other names."""
+        return self.change_counter() + self.overlay.dropped_overrides
 
     def is_name_unsent(self, parent_ino: int, name: bytes, *, known: int) -> bool:
         """Whether the journal or the home's write queue may hold a change of a name that the owner lacks, besides so

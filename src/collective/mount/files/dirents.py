@@ -9,6 +9,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Iterable
 from stat import S_IFMT
+from sys import maxsize
 
 from collective.mount.library_interface import ListedNode
 
@@ -39,9 +40,16 @@ class Dirents:
             offsets.append(len(data))
         return len(self) - before
 
-    def truncate(self, count: int) -> None:
-        del self._offsets[count + 1 :]
-        del self.data[self._offsets[-1] :]
+    def replace(self, start: int, end: int, entries: Iterable[tuple[int, bytes, ListedNode]]) -> None:
+        """Put `entries` in the place of those from index `start` to `end`."""
+        old_end, later = self._offsets[end], self._offsets[end + 1 :]
+        rest = self.data[old_end:]
+        del self._offsets[start + 1 :]
+        del self.data[self._offsets[start] :]
+        self.extend(entries, maxsize)
+        shift = len(self.data) - old_end
+        self._offsets += [offset + shift for offset in later]
+        self.data += rest
 
     def offset(self, index: int) -> int:
         return self._offsets[index]

@@ -58,7 +58,8 @@ class FileSystem:
         self._changes = changes
         self.preparation = files.preparation
         self.root_ino = view.root().ino
-        self.listings = Listings(view, files, kernel_cache, now, None if changes is None else changes.is_overlaid)
+        revision = view.change_counter if changes is None else changes.revision
+        self.listings = Listings(view, files, kernel_cache, now, revision)
         self.again = LookedUpAgain(view, files)
         self.read, self.flush = files.read, files.flush
         self.fsync, self.fsyncdir = files.fsync, files.sync_names
