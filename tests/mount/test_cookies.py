@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 from kernel_listing import listed, request
 from support.seeds import seeds
-from test_writing import Home, create, top
+from test_writing import Home, create, folder, top
 from test_writing import home as home
 from test_writing import tmp_path as tmp_path
 
-from collective.mount.files import cookies
+from collective.mount.files import cookies, listings
 from collective.mount.files.cookies import cookie_of
 
 NAMES = [b"%02d" % number for number in range(20)]
@@ -94,3 +94,23 @@ async def test_paused_listings_outlast_the_recent_cookies(mount) -> None:
         listed(mount.files, top(mount))
     assert request(mount.files, handle, cookie_of(b"01"))[0][1] == b"02"
     assert nfs_page(mount, cookie_of(b"11"))[0][1] == b"12"
+
+
+async def test_a_walk_through_many_folders_returns_to_its_place_in_their_parent(mount, monkeypatch) -> None:
+    monkeypatch.setattr(cookies, "GENERATION_NAMES", 5)
+    files, position = mount.files, nfs_page(mount, 0, 5)[-1][0]
+    await files.unlink(top(mount), b"02")
+    for number in range(cookies.MOST_CLOSED + 1):
+        inner = await files.make(top(mount), b"folder %d" % number, folder())
+        await create(mount, inner.ino, name := b"file %d" % number)
+        for start in (0, cookie_of(name)):
+            request(files, handle := files.opendir(inner.ino), start)
+            files.listings.releasedir(handle)
+    assert nfs_page(mount, position)[0][1] == b"03"
+
+
+async def test_an_nfs_client_gets_attributes_only_up_to_the_limit(mount, monkeypatch) -> None:
+    monkeypatch.setattr(listings, "WITH_ATTRIBUTES", 10)
+    nfs_page(mount, nfs_page(mount, 0, 8)[-1][0], 8)
+    for name, expected in (b"08", True), (b"09", False):
+        assert mount.files.listings.needs_attributes(mount.files.opendir(top(mount)), cookie_of(name)) == expected

@@ -7,11 +7,13 @@ directory anew for each page.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2s
 from struct import Struct
 
+from collective.core.bounded_map import BoundedMap
 from collective.core.idle_timer import IdleTimer
 
 AFTER_DOTS = 2  # 0 is the beginning, 1 and 2 are the cookies of `.` and `..`
@@ -19,6 +21,7 @@ LONG_MASK = 0x7FFF_FFFF  # telldir returns a `long`, so a 32-bit program keeps t
 HASH_MASK = LONG_MASK << 32 | LONG_MASK  # neither may be negative
 NAME_BIT = 4  # keeps both above AFTER_DOTS
 GENERATION_NAMES = 50_000  # 7 MB
+MOST_CLOSED = 64  # listings that NFS clients may continue: a walk has one for each level of its tree
 IDLE_SECONDS = 300.0  # without a listing: then the memory is freed
 _FIRST_WORD = Struct(">Q")  # a digest of that size would take twice as long
 
@@ -28,13 +31,37 @@ def cookie_of(name: bytes) -> int:
     return word & HASH_MASK | NAME_BIT
 
 
+class SentNames:
+    """The names of one listing so far, in order, with their cookies. It only grows, so handles can share it."""
+
+    def __init__(self) -> None:
+        self.names: list[bytes] = []
+        self.highest = b""
+        self._cookies = array("Q")
+
+    def add(self, names: list[bytes], cookies: Sequence[int]) -> None:
+        """`names` are sorted; those up to `highest` are left out."""
+        if (start := bisect_right(names, self.highest)) < len(names):
+            self.names += names[start:]
+            self._cookies.extend(cookies[start:])
+            self.highest = names[-1]
+
+    def find(self, cookie: int) -> bytes | None:
+        """Also by a cookie's lower half. It searches from the end, where programs seek: 0.1 s for a million names."""
+        mask = HASH_MASK if cookie > LONG_MASK else LONG_MASK
+        pairs = zip(reversed(self._cookies), reversed(self.names), strict=True)
+        return next((name for sent, name in pairs if sent & mask == cookie), None)
+
+
 class RecentCookies:
-    """The names of at least the last GENERATION_NAMES cookies of a mount, in whichever directory."""
+    """What a mount remembers beyond open handles: the names of at least its last GENERATION_NAMES cookies, in whichever
+    directory, and the listings that a client may continue after that."""
 
     def __init__(self) -> None:
         self._young: dict[int, bytes] = {}
         self._old: dict[int, bytes] = {}
-        self._idle = IdleTimer(IDLE_SECONDS, self.clear)
+        self.closed = BoundedMap[int, SentNames](MOST_CLOSED)  # the longest, by directory
+        self._idle = IdleTimer(IDLE_SECONDS, self._clear)
 
     def add(self, names: Iterable[tuple[int, bytes]]) -> None:
         if len(self._young) >= GENERATION_NAMES:
@@ -45,29 +72,15 @@ class RecentCookies:
     def find(self, cookie: int) -> bytes | None:
         return self._young.get(cookie) or self._old.get(cookie)
 
-    def clear(self) -> None:
+    def note_closed(self, ino: int, sent: SentNames, *, is_finished: bool) -> None:
+        """Finished listings would push out their parents'. Long ones stay, since servers read ahead and seek back."""
+        kept = self.closed.get(ino, sent)
+        if not is_finished:
+            if sent.names and sent.highest >= kept.highest:
+                self.closed[ino] = sent
+        elif kept is sent and len(sent.names) < GENERATION_NAMES:
+            self.closed.pop(ino, None)
+
+    def _clear(self) -> None:
         self._young, self._old = {}, {}
-
-
-class SentNames:
-    """All names of one open listing. They are indexed on demand, from the last one back: few programs seek."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self.highest = b""
-        self._unindexed: list[bytes] = []
-        self._by_cookie: dict[int, bytes] = {}
-
-    def add(self, names: list[bytes]) -> None:
-        """`names` are sorted. Those up to `highest` were sent before."""
-        if further := names[bisect_right(names, self.highest) :]:
-            self._unindexed += further
-            self.count += len(further)
-            self.highest = further[-1]
-
-    def find(self, cookie: int) -> bytes | None:
-        """Also by the lower half of a cookie."""
-        while cookie not in self._by_cookie and self._unindexed:
-            whole = cookie_of(name := self._unindexed.pop())
-            self._by_cookie[whole] = self._by_cookie[whole & LONG_MASK] = name
-        return self._by_cookie.get(cookie)
+        self.closed.clear()

@@ -7,8 +7,9 @@ this mount makes and removes. Any other change of the library has the directory 
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 from sys import maxsize
@@ -35,7 +36,7 @@ change, and a program that lists names alone would wait four times as long for t
 only when it has all names has to ask for each of these."""
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
-MOST_UNFINISHED = 64  # listings that an NFS client may continue: a walk has one for each level of its tree
+MOST_SPLICES = 8  # into an encoded listing that nobody reads meanwhile: each moves its rest, 5 ms in a large one
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
@@ -48,12 +49,15 @@ class CachedListing:
     began_at: float
     is_changed_here: bool = False
     names: list[bytes] = field(default_factory=list)
+    cookies: array[int] = field(default_factory=lambda: array("Q"))
     entries: list[tuple[int, bytes, ListedNode]] = field(default_factory=list)
+    _splices: int = 0  # since the last read
     _encoded: Dirents = field(default_factory=Dirents)  # as far as they were read again: most listings are not
 
     def read(self, start: int, size_bytes: int) -> tuple[bytearray, int]:
         """The encoded entries from index `start` on that fit, and the index behind them."""
         encoded, entries = self._encoded, self.entries
+        self._splices = 0
         encoded.extend(entries[len(encoded) : start], maxsize)
         up_to_bytes = encoded.offset(start) + size_bytes
         encoded.extend((entries[at] for at in range(len(encoded), len(entries))), up_to_bytes)
@@ -65,7 +69,11 @@ class CachedListing:
         start, end = bisect_left(self.names, name), bisect_right(self.names, name)
         entries = [] if node is None else [(cookie_of(name), name, node)]
         self.names[start:end], self.entries[start:end] = [name] * len(entries), entries
-        if start < len(self._encoded):
+        self.cookies[start:end] = array("Q", map(itemgetter(0), entries))
+        self._splices += 1
+        if self._splices > MOST_SPLICES:
+            self._encoded = Dirents()
+        elif start < len(self._encoded):
             self._encoded.replace(start, end, entries)
         self.is_changed_here = True
 
@@ -76,7 +84,7 @@ class DirectoryHandle:
 
     node: Node  # the directory as it was opened
     sent: SentNames = field(default_factory=SentNames)
-    last_reply: list[bytes] = field(default_factory=list)  # its names; none at the end
+    is_finished: bool = False
     reached: int = 0  # the position behind the last entry that the kernel was sent
     batch: int = 64  # entries to be looked at for its next request, by what it took last
     alone: tuple[int, bytes] | None = None  # an entry that was sent last without attributes
@@ -118,7 +126,6 @@ class Listings:
         self._sent_alone: dict[Entry, DirectoryHandle] = {}
         self._cached = BoundedMap[int, CachedListing](MOST_CACHED_LISTINGS)
         self._cookies = RecentCookies()
-        self._unfinished = BoundedMap[int, list[bytes]](MOST_UNFINISHED)  # by directory, a closed listing's last names
 
     def open(self, directory: Node) -> int:
         return self.handles.add(DirectoryHandle(directory))
@@ -126,8 +133,9 @@ class Listings:
     def needs_attributes(self, number: int, position: int) -> bool:
         """Whether the kernel gets the entries after `position` with their attributes, which it then caches. Those past
         `WITH_ATTRIBUTES`, and those of a repeated listing, have them only if the kernel asks for one meanwhile."""
-        handle = self.handles[number]
-        count = handle.sent.count if position else 0
+        handle, count = self._seek(number, position), 0
+        if position > AFTER_DOTS:
+            count = bisect_right(handle.sent.names, self._cookies.find(position) or handle.sent.highest)
         return handle.wants_attributes or (count < WITH_ATTRIBUTES and not self._is_repeated(handle.node.ino))
 
     def read_names(self, number: int, position: int, size_bytes: int) -> bytes:
@@ -143,8 +151,10 @@ class Listings:
         start = bisect_right(listing.names, self._name_at(handle, position))
         data, end = listing.read(start, size_bytes - len(reply.data))
         handle.recording = None
-        reached = listing.entries[end - 1][0] if end > start else position + len(reply)
-        self._note_sent(number, position, reached, listing.names[start:end], names_alone=True)
+        names, reached = listing.names[start:end], listing.cookies[end - 1] if end > start else position + len(reply)
+        handle.sent.add(names, listing.cookies[start:end])
+        self._note_sent(number, len(reply) + len(names), reached)
+        self._note_alone(handle, names[0] if names else None)
         return b"".join((reply.data, data))
 
     def fill_reply(
@@ -187,13 +197,15 @@ class Listings:
         ]
 
     def _seek(self, number: int, position: int) -> DirectoryHandle:
-        """The handle, which begins anew at position 0."""
+        """The handle. At position 0 it begins anew; a new one at a later position continues a closed listing."""
         handle = self.handles[number]
         if not position:
             handle.sent, handle.reached = SentNames(), 0
             handle.recording = CachedListing(self._revision(), self._now())
             handle.is_new.clear()
             self._under_way[number] = handle
+        elif position > AFTER_DOTS and not handle.reached:
+            handle.sent = self._cookies.closed.get(handle.node.ino, handle.sent)
         return handle
 
     def _name_at(self, handle: DirectoryHandle, position: int) -> bytes:
@@ -201,23 +213,15 @@ class Listings:
         first name: to repeat some does less harm than to skip some."""
         if position <= AFTER_DOTS:
             return b""
-        if position == handle.reached and handle.last_reply:
-            return handle.last_reply[-1]
         if name := self._cookies.find(position) or handle.sent.find(position):
             return name
-        for name in self._candidates(handle.node.ino):
-            if position in (cookie := cookie_of(name), cookie & LONG_MASK):
-                self._cookies.add([(cookie, name)])
-                return name
+        name = b""
+        while page := self._list_names(handle.node.ino, name, LISTING_BATCH):
+            for name, _ in page:
+                if position in (cookie := cookie_of(name), cookie & LONG_MASK):
+                    self._cookies.add([(cookie, name)])
+                    return name
         return b""
-
-    def _candidates(self, ino: int) -> Iterator[bytes]:
-        """The names that a forgotten cookie may stand for, the likely ones first."""
-        yield from self._unfinished.get(ino, ())
-        after = b""
-        while page := self._list_names(ino, after, LISTING_BATCH):
-            yield from map(itemgetter(0), page)
-            after = page[-1][0]
 
     def _self_and_parent(self, handle: DirectoryHandle, position: int) -> Sequence[tuple[int, bytes, Node]]:
         """Those of `.` and `..` that come after `position`."""
@@ -251,9 +255,10 @@ class Listings:
         """These entries after `position` were sent to the kernel, in one answer."""
         handle = self.handles[number]
         self._record(handle, position, entries, names_alone=names_alone)
-        reached = entries[-1][0] if entries else position
+        self._note_sent(number, len(entries), entries[-1][0] if entries else position)
         entries = entries[max(0, AFTER_DOTS - position) :]
-        self._note_sent(number, position, reached, [name for _, name, _ in entries], names_alone=names_alone)
+        handle.sent.add([entry[1] for entry in entries], [entry[0] for entry in entries])
+        self._note_alone(handle, entries[0][1] if entries and names_alone else None)
         if names_alone or not entries:
             return
         self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
@@ -261,16 +266,13 @@ class Listings:
             for _, _, node in entries:
                 ends.set_known_size(node.ino, node.size_bytes)
 
-    def _note_sent(self, number: int, position: int, reached: int, names: list[bytes], *, names_alone: bool) -> None:
-        """One answer led from `position` to `reached`; at the end they are equal."""
+    def _note_sent(self, number: int, count: int, reached: int) -> None:
+        """One answer had `count` entries, up to the position `reached`; none at the end."""
         handle = self.handles[number]
-        handle.reached, handle.last_reply = reached, names
-        self._note_alone(handle, names[0] if names and names_alone else None)
-        if names:
-            handle.sent.add(names)
-            count = len(names) + max(0, AFTER_DOTS - position)
+        handle.reached, handle.is_finished = reached, not count
+        if count:
             handle.batch = min(count + count // 32 + 1, MOST_IN_REPLY)  # names differ in length
-        elif reached == position:
+        else:
             self._under_way.pop(number, None)
 
     def _note_alone(self, handle: DirectoryHandle, name: bytes | None) -> None:
@@ -285,19 +287,23 @@ class Listings:
         handle = self.handles.remove(number)
         self._under_way.pop(number, None)
         self._note_alone(handle, None)
-        if handle.last_reply:
-            self._unfinished[handle.node.ino] = handle.last_reply[:MOST_IN_REPLY]
+        self._cookies.note_closed(handle.node.ino, handle.sent, is_finished=handle.is_finished)
 
     # ------------------------------------------------------------------ repeated listings
 
     def drop_cached(self) -> None:
         """The next listings come from the library again, with attributes."""
         self._cached.clear()
+        for handle in self._under_way.values():
+            handle.recording = None
+
+    def _is_recent(self, listing: CachedListing) -> bool:
+        """Whether the kernel still has its attributes."""
+        return self._now() < listing.began_at + REUSE_SHARE * self._kernel_cache.timeout_seconds
 
     def _recent_listing(self, ino: int) -> CachedListing | None:
-        """The cached one, while the kernel has its attributes."""
-        listing, oldest = self._cached.get(ino), self._now() - REUSE_SHARE * self._kernel_cache.timeout_seconds
-        return listing if listing is not None and listing.began_at > oldest else None
+        listing = self._cached.get(ino)
+        return listing if listing is not None and self._is_recent(listing) else None
 
     def _is_current(self, ino: int, listing: CachedListing) -> bool:
         return listing.began_at > self._kernel_cache.certain_since(ino) or listing.revision == self._revision()
@@ -315,7 +321,7 @@ class Listings:
         listing, handle.recording = handle.recording, None
         if listing is None or handle.is_new or position != handle.reached:
             return
-        if len(listing.names) >= WITH_ATTRIBUTES or is_trash(handle.node.ino):
+        if len(listing.names) >= WITH_ATTRIBUTES or is_trash(handle.node.ino) or not self._is_recent(listing):
             return
         if names_alone:
             if (earlier := self._recent_listing(handle.node.ino)) is None:
@@ -324,6 +330,7 @@ class Listings:
         if entries:
             entries = entries[max(0, AFTER_DOTS - position) :]
             listing.names += map(itemgetter(1), entries)
+            listing.cookies.extend(map(itemgetter(0), entries))
             listing.entries += entries
             handle.recording = listing
             return
@@ -357,8 +364,6 @@ class Listings:
     def _update_cached(self, ino: int, name: bytes) -> None:
         if is_trash(ino):  # the name lies in a real folder, which may have been made for it
             self.drop_cached()
-            for handle in self._under_way.values():
-                handle.recording = None
         if (listing := self._recent_listing(ino)) is None:
             return
         try:
