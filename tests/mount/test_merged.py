@@ -14,8 +14,10 @@ from hypothesis import strategies as st
 from support.catalogs import TestFederation, commit_path, operation_id, put, put_film
 from support.laws import law
 from support.memory import folder_in_memory
+from support.writing import REFUSAL
 
 from collective.catalog import Catalog, VersionReference, datastores, maintenance
+from collective.catalog.commit import outbox
 from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import NotFound, Refused, Unreachable
@@ -23,7 +25,7 @@ from collective.mount.files.traversal import BY_NAME, by_name, in_tree
 from collective.mount.merged.listing import Listed, merge_listings, name_key
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import REREAD_SECONDS, MergedPath, MergedTree
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 FILE, FOLDER = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 COMPOSED, DECOMPOSED = (unicodedata.normalize(form, "Amélie").encode() for form in ("NFC", "NFD"))
@@ -177,6 +179,24 @@ def homes(tmp_path: Path):  # type: ignore[no-untyped-def]
             yield made
         finally:
             made.federation.close()
+
+
+def test_a_queued_change_keeps_its_folder_s_date_and_hides_no_other_change(homes: Homes) -> None:
+    put(homes.alice, b"/media/Up/film")
+    homes.federation.sync()
+    folder = homes.alice.reader.tree.resolve(b"/media/Up")
+    for inode, name in (100, b"first"), (101, b"second"):
+        create = {"inode": inode, "parent": folder.number, "name": name, "mode": FILE}
+        id_ = operation_id(homes.carol.reader.own_domain)
+        queued = submit_pb2.StagedOperation(operation={"id": id_, "time_nanoseconds": inode, "create": create})
+        outbox.keep_refused(homes.carol.writer, folder.store_id, [(queued, REFUSAL)], now=0.0)
+    assert homes.names("Up") == ["film", "first", "second"]
+    homes.federation.clock.advance(1)
+    put(homes.alice, b"/media/Up/poster")
+    homes.federation.sync()
+    assert homes.names("Up") == ["film", "first", "poster", "second"]
+    outbox.discard(homes.carol.writer, [1])
+    assert homes.names("Up") == ["film", "poster", "second"]
 
 
 def test_a_home_leaves_and_its_films_keep_path_and_number(homes: Homes) -> None:

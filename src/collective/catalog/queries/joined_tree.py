@@ -277,6 +277,20 @@ class JoinedTree:
         query = "SELECT 1 FROM staged WHERE feed_id = ? AND state = 'waiting' LIMIT 1"
         return self._reader.database.has(query, self.get(parent_ino).store_id)
 
+    def queued_state(self, ino: int) -> tuple[int, ...]:
+        """Queued changes set a folder's dates, which then stay while its names change. This changes instead: their
+        number, and the committed dates. Empty without such changes."""
+
+        def state(tree: CommittedTree | Overlay) -> tuple[int, ...]:
+            if not isinstance(tree, Overlay) or (override := tree.nodes.get(ino)) is None:
+                return ()
+            with suppress(NotFound, Refused):
+                committed = tree.base.get(ino)
+                return override.pending, committed.mtime_ns, committed.ctime_ns
+            return (override.pending,)
+
+        return self._ask(ino, state)
+
     def _queued_over(self, committed: CommittedTree, ino: int) -> Overlay:
         """The overlay, up to date for this inode and the names in it; under the lock."""
         self._overlay.base = committed

@@ -88,7 +88,7 @@ class _Plan(NamedTuple):
     place: tuple[bytes, ...]  # the keys of its path's names
     inos: tuple[int, ...]
     origins: tuple[_Origin, ...]
-    dates: tuple[tuple[int, int, int], ...]
+    dates: tuple[tuple[int, ...], ...]
 
 
 @dataclass(eq=False)
@@ -430,13 +430,14 @@ class MergedTree:
                     f"the newer key of {origin.owner.decode()}'s DataStore has not come yet", "it is on its way"
                 )
         nodes = self._reader.tree.get_many([one for one in inos if one])
-        dates = tuple((one, nodes[one].mtime_ns, nodes[one].ctime_ns) for one in inos if one in nodes)
+        present, queued_state = tuple(one for one in inos if one in nodes), self._reader.tree.queued_state
+        dates = tuple((nodes[one].mtime_ns, nodes[one].ctime_ns, *queued_state(one)) for one in present)
         below = tuple(
             origin
             for origin in origins
             if len(origin.names) > len(place) and tuple(map(name_key, origin.names[: len(place)])) == place
         )
-        return _Plan(ino, name, place, tuple(one for one, _, _ in dates), below, dates)
+        return _Plan(ino, name, place, present, below, dates)
 
     def _read(self, plan: _Plan, counter: int, *, pauses: bool = False) -> _Folder:
         """Read and compare the names; with `pauses` in a thread beside the event loop's. Raises: CollectiveError."""
