@@ -199,6 +199,14 @@ def test_a_queued_change_keeps_its_folder_s_date_and_hides_no_other_change(homes
     assert homes.names("Up") == ["film", "poster", "second"]
 
 
+def test_entries_with_one_time_all_show(homes: Homes) -> None:
+    """A large command is split into several, which arrive one by one."""
+    for count in (1, 2, 3):
+        put(homes.alice, b"/media/Up/%d" % count)
+        homes.federation.sync()
+        assert len(homes.names("Up")) == count
+
+
 def test_a_home_leaves_and_its_films_keep_path_and_number(homes: Homes) -> None:
     """Where another home has them; the rest goes, with its right to be read. Its spelling is found all the same."""
     put(homes.alice, b"/media/The Wire/one.mkv", b"same")

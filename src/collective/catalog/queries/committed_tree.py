@@ -171,6 +171,11 @@ class CommittedTree:
         rows = self._database.rows(query, store.store_number, ino & NUMBER_MASK)
         return [(name, above | number, mode, size_bytes) for name, number, mode, size_bytes in rows]
 
+    def count_names(self, ino: int) -> int:
+        """How many `names` has. Raises: NotFound, Refused."""
+        query = "SELECT count(*) FROM links WHERE store = ? AND parent = ?"
+        return int(self._database.value(query, self._readable_store(ino).store_number, ino & NUMBER_MASK))
+
     def get_many(self, inos: Sequence[int]) -> dict[int, Node]:
         """Those of these inodes that are there and readable: one question for each DataStore."""
         numbers: dict[int, list[int]] = {}

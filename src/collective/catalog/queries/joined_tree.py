@@ -277,19 +277,16 @@ class JoinedTree:
         query = "SELECT 1 FROM staged WHERE feed_id = ? AND state = 'waiting' LIMIT 1"
         return self._reader.database.has(query, self.get(parent_ino).store_id)
 
-    def queued_state(self, ino: int) -> tuple[int, ...]:
-        """Queued changes set a folder's dates, which then stay while its names change. This changes instead: their
-        number, and the committed dates. Empty without such changes."""
-
-        def state(tree: CommittedTree | Overlay) -> tuple[int, ...]:
-            if not isinstance(tree, Overlay) or (override := tree.nodes.get(ino)) is None:
-                return ()
-            with suppress(NotFound, Refused):
-                committed = tree.base.get(ino)
-                return override.pending, committed.mtime_ns, committed.ctime_ns
-            return (override.pending,)
-
-        return self._ask(ino, state)
+    def folder_state(self, folder: Node) -> tuple[int, ...]:
+        """Changes when a folder's names do. Its dates alone may not: queued changes hide the committed ones, and the
+        entries of one large command have one time."""
+        committed, ino = self.committed(), folder.ino
+        override = self._ask(ino, lambda tree: tree.nodes.get(ino) if isinstance(tree, Overlay) else None)
+        state = folder.mtime_ns, folder.ctime_ns, override.pending if override else 0
+        with suppress(NotFound, Refused):
+            stored = committed.get(ino) if override else folder
+            return *state, stored.mtime_ns, stored.ctime_ns, committed.count_names(ino)
+        return state
 
     def _queued_over(self, committed: CommittedTree, ino: int) -> Overlay:
         """The overlay, up to date for this inode and the names in it; under the lock."""

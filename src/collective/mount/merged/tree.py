@@ -81,14 +81,14 @@ class _Listed(NamedTuple):
 
 
 class _Plan(NamedTuple):
-    """A folder to be read: its number, name, place and the folders that it shows, with their dates."""
+    """A folder to be read: its number, name, place and the folders that it shows, each with its `folder_state`."""
 
     ino: int
     name: bytes
     place: tuple[bytes, ...]  # the keys of its path's names
     inos: tuple[int, ...]
     origins: tuple[_Origin, ...]
-    dates: tuple[tuple[int, ...], ...]
+    states: tuple[tuple[int, ...], ...]
 
 
 @dataclass(eq=False)
@@ -340,7 +340,7 @@ class MergedTree:
         entry = folder.entries.get(key) or Entry(name, 0, 0, ())
         with suppress(CollectiveError):
             plan = self._plan(folder.plan.ino)
-            if plan == folder.plan or plan._replace(dates=folder.plan.dates) != folder.plan:
+            if plan == folder.plan or plan._replace(states=folder.plan.states) != folder.plan:
                 return False  # nothing to reread, or a DataStore came or went
             for source in plan.inos:
                 with suppress(NotFound):
@@ -430,14 +430,14 @@ class MergedTree:
                     f"the newer key of {origin.owner.decode()}'s DataStore has not come yet", "it is on its way"
                 )
         nodes = self._reader.tree.get_many([one for one in inos if one])
-        present, queued_state = tuple(one for one in inos if one in nodes), self._reader.tree.queued_state
-        dates = tuple((nodes[one].mtime_ns, nodes[one].ctime_ns, *queued_state(one)) for one in present)
+        present = tuple(one for one in inos if one in nodes)
+        states = tuple(self._reader.tree.folder_state(nodes[one]) for one in present)
         below = tuple(
             origin
             for origin in origins
             if len(origin.names) > len(place) and tuple(map(name_key, origin.names[: len(place)])) == place
         )
-        return _Plan(ino, name, place, present, below, dates)
+        return _Plan(ino, name, place, present, below, states)
 
     def _read(self, plan: _Plan, counter: int, *, pauses: bool = False) -> _Folder:
         """Read and compare the names; with `pauses` in a thread beside the event loop's. Raises: CollectiveError."""
