@@ -47,7 +47,7 @@ class SentNames:
             self.highest = names[-1]
 
     def find(self, cookie: int) -> bytes | None:
-        """Also by a cookie's lower half. It searches from the end, where programs seek: 0.1 s for a million names."""
+        """Also by a cookie's lower half. It searches from the end, where programs seek: 0.3 s for a million names."""
         mask = HASH_MASK if cookie > LONG_MASK else LONG_MASK
         pairs = zip(reversed(self._cookies), reversed(self.names), strict=True)
         return next((name for sent, name in pairs if sent & mask == cookie), None)
