@@ -494,9 +494,6 @@ class FileSystemModel(RuleBasedStateMachine):
     def _compare(self, path: bytes, ino: int) -> None:
         listed = self._list(ino)
         assert sorted(os.listdir(path)) == sorted(listed)
-        for name, node in listed.items():  # before anything is read, and the background gets on
-            assert node == self.files.lookup(ino, name), "listed and looked up"
-            assert node == self.files.getattr(node.ino), "listed and asked by number"
         for name, node in listed.items():
             below = path + b"/" + name
             expected = os.lstat(below)
@@ -516,17 +513,20 @@ class FileSystemModel(RuleBasedStateMachine):
                 assert self._content(node) == file.read()
 
     def _list(self, ino: int) -> dict[bytes, Node]:
-        async def both_ways() -> tuple[list[tuple[bytes, int, int]], list[tuple[bytes, Node]]]:
-            handle = self.files.opendir(ino)
-            found = kernel_listing.listed(self.files, ino), kernel_listing.remaining(self.files, handle)
+        async def compared() -> dict[bytes, Node]:
+            """In one step of the event loop: contents are sent while it runs."""
+            by_kernel, handle = kernel_listing.listed(self.files, ino), self.files.opendir(ino)
+            listed = kernel_listing.remaining(self.files, handle)
             self.files.listings.releasedir(handle)
-            return found
+            assert len(dict(listed)) == len(listed)
+            assert [name for name, _ in listed[:2]] == [b".", b".."]
+            assert by_kernel == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
+            for name, node in listed[2:]:
+                assert node == self.files.lookup(ino, name), "listed and looked up"
+                assert node == self.files.getattr(node.ino), "listed and asked by number"
+            return dict(listed[2:])
 
-        by_kernel, listed = self.runner.run(both_ways())
-        assert len(dict(listed)) == len(listed)
-        assert [name for name, _ in listed[:2]] == [b".", b".."]
-        assert by_kernel == [(name, node.ino, stat.S_IFMT(node.mode)) for name, node in listed]
-        return dict(listed[2:])
+        return self.runner.run(compared())
 
     def _content(self, node: Node) -> bytes:
         async def read() -> bytes:
