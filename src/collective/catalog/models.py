@@ -6,7 +6,7 @@ import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from shlex import quote
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from cryptography import x509
 
@@ -16,6 +16,7 @@ from collective.wire import control_pb2, feed_pb2
 
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
 DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not know that shows them there, empty
+_AnyNode = TypeVar("_AnyNode")
 
 
 @dataclass(frozen=True)
@@ -221,8 +222,8 @@ def path_text(path: bytes) -> str:
 
 
 def folder_entries(
-    page_of: Callable[[int, bytes], Sequence[tuple[bytes, Node]]], ino: int
-) -> Iterator[tuple[bytes, Node]]:
+    page_of: Callable[[int, bytes], Sequence[tuple[bytes, _AnyNode]]], ino: int
+) -> Iterator[tuple[bytes, _AnyNode]]:
     """All names in a folder, in order, read page by page. `page_of`: a tree's `list`."""
     after = b""
     while page := page_of(ino, after):

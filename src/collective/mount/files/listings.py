@@ -11,11 +11,12 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from operator import itemgetter
 from sys import maxsize
 from typing import Any, TypeVar
 
-from collective.catalog.models import Node
+from collective.catalog.models import Node, folder_entries
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.trash import is_trash
@@ -215,12 +216,10 @@ class Listings:
             return b""
         if name := self._cookies.find(position) or handle.sent.find(position):
             return name
-        name = b""
-        while page := self._list_names(handle.node.ino, name, LISTING_BATCH):
-            for name, _ in page:
-                if position in (cookie := cookie_of(name), cookie & LONG_MASK):
-                    self._cookies.add([(cookie, name)])
-                    return name
+        for name, _ in folder_entries(partial(self._list_names, limit=LISTING_BATCH), handle.node.ino):
+            if position in (cookie := cookie_of(name), cookie & LONG_MASK):
+                self._cookies.add([(cookie, name)])
+                return name
         return b""
 
     def _self_and_parent(self, handle: DirectoryHandle, position: int) -> Sequence[tuple[int, bytes, Node]]:
