@@ -278,8 +278,8 @@ class JoinedTree:
         return self._reader.database.has(query, self.get(parent_ino).store_id)
 
     def folder_state(self, folder: Node) -> tuple[int, ...]:
-        """Changes when a folder's names do. Its dates alone may not: queued changes hide the committed ones, and the
-        entries of one large command have one time."""
+        """A folder's dates and counts, to compare for changes of its names. The dates alone miss some: queued changes
+        hide the committed dates, and the entries of one large command have one time."""
         committed, ino = self.committed(), folder.ino
         override = self._ask(ino, lambda tree: tree.nodes.get(ino) if isinstance(tree, Overlay) else None)
         state = folder.mtime_ns, folder.ctime_ns, override.pending if override else 0

@@ -195,7 +195,7 @@ class TreeView:
         return [(name, self._named(node)) for name, node in entries]
 
     def revision(self) -> int:
-        """Grows with a change of the database, and when the overlay uncovers some of it: that may have other names."""
+        """Grows with a change of the database, and when the overlay drops an override, as after a refusal."""
         return self.change_counter() + self.overlay.dropped_overrides
 
     def is_name_unsent(self, parent_ino: int, name: bytes, *, known: int) -> bool:

@@ -18,12 +18,12 @@ from collective.core.idle_timer import IdleTimer
 
 AFTER_DOTS = 2  # 0 is the beginning, 1 and 2 are the cookies of `.` and `..`
 LONG_MASK = 0x7FFF_FFFF  # telldir returns a `long`, so a 32-bit program keeps the lower half, and seeks to that
-HASH_MASK = LONG_MASK << 32 | LONG_MASK  # neither may be negative
+HASH_MASK = LONG_MASK << 32 | LONG_MASK  # keeps a cookie and its lower half positive
 NAME_BIT = 4  # keeps both above AFTER_DOTS
 GENERATION_NAMES = 50_000  # 7 MB
 MOST_CLOSED = 64  # listings that NFS clients may continue: a walk has one for each level of its tree
 IDLE_SECONDS = 300.0  # without a listing: then the memory is freed
-_FIRST_WORD = Struct(">Q")  # a digest of that size would take twice as long
+_FIRST_WORD = Struct(">Q")  # twice as fast as `digest_size=8` with `int.from_bytes`
 
 
 def cookie_of(name: bytes) -> int:
@@ -47,7 +47,7 @@ class SentNames:
             self.highest = names[-1]
 
     def find(self, cookie: int) -> bytes | None:
-        """Also by a cookie's lower half. It searches from the end, where programs seek: 0.3 s for a million names."""
+        """The name of a cookie, or of its lower half. Searches from the end: 0.3 s for a million names."""
         mask = HASH_MASK if cookie > LONG_MASK else LONG_MASK
         pairs = zip(reversed(self._cookies), reversed(self.names), strict=True)
         return next((name for sent, name in pairs if sent & mask == cookie), None)
@@ -60,7 +60,7 @@ class RecentCookies:
     def __init__(self) -> None:
         self._young: dict[int, bytes] = {}
         self._old: dict[int, bytes] = {}
-        self.closed = BoundedMap[int, SentNames](MOST_CLOSED)  # the longest, by directory
+        self.closed = BoundedMap[int, SentNames](MOST_CLOSED)  # by directory, the listing that got furthest
         self._idle = IdleTimer(IDLE_SECONDS, self._clear)
 
     def add(self, names: Iterable[tuple[int, bytes]]) -> None:
@@ -73,7 +73,8 @@ class RecentCookies:
         return self._young.get(cookie) or self._old.get(cookie)
 
     def note_closed(self, ino: int, sent: SentNames, *, is_finished: bool) -> None:
-        """Finished listings would push out their parents'. Long ones stay, since servers read ahead and seek back."""
+        """Keep a closed listing that an NFS client may continue. Drop it at its end, or a tree walk would evict the
+        listings of parent directories. A long one stays, since servers read ahead and seek back."""
         kept = self.closed.get(ino, sent)
         if not is_finished:
             if sent.names and sent.highest >= kept.highest:

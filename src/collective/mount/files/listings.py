@@ -37,7 +37,7 @@ change, and a program that lists names alone would wait four times as long for t
 only when it has all names has to ask for each of these."""
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
-MOST_SPLICES = 8  # into an encoded listing that nobody reads meanwhile: each moves its rest, 5 ms in a large one
+MOST_SPLICES = 8  # edits of an encoded listing between two reads, up to 7 ms each; a further one drops the encoding
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
