@@ -67,5 +67,5 @@ def test_a_long_query_is_interrupted(path):
 def test_a_thread_that_asks_too_late_opens_nothing(path):
     database = Database(path)
     database.close()
-    with pytest.raises(Misconfigured, match="was closed"):
-        database.rows("SELECT 1")
+    with pytest.raises(Misconfigured, match="was closed"), ThreadPoolExecutor(1) as thread:
+        thread.submit(database.rows, "SELECT 1").result()

@@ -10,6 +10,9 @@ Source: sqlite.org/howtocorrupt.html (2.2).
 A write that fails is rolled back, and the next may succeed. After a failed sync the disk's contents are unknown: the
 kernel reports it once and forgets the pages (Rebello et al., "Can applications recover from fsync failures?", 2020).
 So nothing more is committed then, and who opens the file next has SQLite write anew what the log holds.
+
+Small results are cached until the next commit of any process. A request makes ten to twenty queries, and the next one
+repeats most of them. Each takes SQLite 20 to 40 us, mostly for its locks; the WAL index shows a commit in 1 us.
 """
 
 from __future__ import annotations
@@ -24,11 +27,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, islice
+from operator import length_hint
 from pathlib import Path
 from typing import Any
 
 from collective.catalog.database.migrations import SCHEMA_VERSION, migrate
-from collective.catalog.database.wal_index import create_wal_index
+from collective.catalog.database.wal_index import create_wal_index, map_header
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
@@ -39,6 +43,8 @@ WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, an
 WAL_PAGES = 4000  # of 4 KiB, then they go to the file: a large entry changes a page for each hash that it names
 IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 ROWS_PER_STATEMENT = (128, 16, 1)  # few forms of a statement: SQLite keeps them
+MOST_CACHED = 2048  # results
+MOST_CACHED_ROWS, MOST_CACHED_VALUES, MOST_CACHED_BYTES = 16, 8, 4096  # of one result, and of its query's parameters
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
 # a temporary file fails with these on a full disk, past a quota, and without a free inode
@@ -51,14 +57,19 @@ class NotUpgraded(Misconfigured):
     """The file is older than this program; its coordinator converts it at its start."""
 
 
+class _ThreadState(threading.local):
+    reader: _Locked | None = None
+    read_transactions = 0  # also open cursors; during one, queries may see an earlier commit
+
+
 class Database:
     """One database file: each thread reads on its own connection, and its owner has one that writes. Thread-safe."""
 
     def __init__(self, path: Path, *, writable: bool = False) -> None:
-        """Raises: Misconfigured (`writable`; a reader's connections open at their first use)."""
+        """Raises: Misconfigured."""
         self.path = path
         self.unfinished_trees: set[int] = set()  # being built: not garbage, though no feed shows them
-        self._local = threading.local()
+        self._local = _ThreadState()
         self._readers: list[_Locked] = []
         self._readers_lock = threading.Lock()
         self._is_closed = False
@@ -67,9 +78,12 @@ class Database:
         self.lock = threading.RLock()  # held by every change; for what must be read and changed without another between
         self._writing = open_for_writing(path) if writable else None
         self._writer_thread: int | None = None
-        self._read_transactions: list[None] = []  # one item for each that is open, in any thread
         self._memo: tuple[int, dict[Any, Any]] | None = None  # of the open change, with the count of changed rows
         self._sync_failed = False
+        if not writable:
+            self.connection()  # SQLite opens the index
+        self._index_header = map_header(path)  # without one nothing is cached
+        self._cached: tuple[bytes, dict[Any, Any]] = b"", {}  # with the header that it is valid for
 
     def check(self) -> None:
         """Raises: Misconfigured when a sync has failed: nothing more is committed before the file was opened anew."""
@@ -84,6 +98,7 @@ class Database:
 
         Each is waited for: Python 3.11's sqlite3 crashes when a connection is closed during its query.
         """
+        self._index_header = None  # SQLite may truncate the file now
         with self._readers_lock:
             self._is_closed = True
             readers, self._readers = self._readers, []
@@ -96,14 +111,15 @@ class Database:
                 self._writing.close()
 
     def connection(self) -> sqlite3.Connection:
-        """This thread's, opened if need be. Only `rows` and `each` may run while another thread calls `close`."""
+        """This thread's, opened if need be. Only `rows` and `each` may run while another thread calls `close`. Outside
+        a change, leave no cursor open: `rows` would cache results of its older state."""
         return self._connection()[0]
 
     def _connection(self) -> _Locked:
         """This thread's; inside a change the one that writes, so that it sees what it did."""
         if self._writing is not None and self._writer_thread == threading.get_ident():
             return self._writing, self.lock
-        reader: _Locked | None = getattr(self._local, "reader", None)
+        reader = self._local.reader
         if reader is None:
             with self._readers_lock:
                 if self._is_closed:
@@ -113,16 +129,38 @@ class Database:
         return reader
 
     def memo(self) -> dict[Any, Any]:
-        """Where to keep what is derived from the queries that follow, until the tables change. Outside a `change` only
-        a `RememberingDatabase` returns the same one twice."""
+        """Where to keep what is derived from the queries that follow, until the tables change."""
         if self._writing is None or self._writer_thread != threading.get_ident():
-            return {}
+            return self._cache()
         if self._memo is None or self._memo[0] != self._writing.total_changes:
             self._memo = self._writing.total_changes, {}
         return self._memo[1]
 
+    def _cache(self) -> dict[Any, Any]:
+        """That of the latest commit; an empty one of its own for a thread that may see another state."""
+        header = self._index_header
+        if header is None or self._local.read_transactions:
+            return {}
+        state = header.raw  # before the query: a result may only be newer than its state
+        valid_for, cache = self._cached
+        if valid_for != state or len(cache) >= MOST_CACHED:
+            cache = {}
+            self._cached = state, cache
+        return cache
+
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         """All rows of a query. Raises: what `database_error` makes of a failure."""
+        if len(values) > MOST_CACHED_VALUES or self._writer_thread == threading.get_ident():
+            return self._query(query, values)
+        cache, key = self._cache(), (query, values)
+        if (cached := cache.get(key)) is not None:
+            return list(cached)
+        found = self._query(query, values)
+        if len(found) <= MOST_CACHED_ROWS and _blob_bytes(values, *found) <= MOST_CACHED_BYTES:
+            cache[key] = tuple(found)
+        return found
+
+    def _query(self, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
         connection, lock = self._connection()
         try:
             with lock:
@@ -143,23 +181,26 @@ class Database:
         The rows end with the block: an open query keeps this thread's connection in the past.
         """
         connection, lock = self._connection()
+        self._local.read_transactions += 1
         try:
             with lock, contextlib.closing(connection.execute(query, values)) as cursor:
                 yield cursor
         except sqlite3.Error as error:
             raise self._error(error) from error
+        finally:
+            self._local.read_transactions -= 1
 
     @contextmanager
     def read_transaction(self) -> Iterator[None]:
         """This thread's queries see one state of the database while the block lasts. Raises as `rows`."""
-        self._read_transactions.append(None)
+        self._local.read_transactions += 1
         try:
             self.rows("SAVEPOINT reading")  # unlike BEGIN it works inside a change
             yield
         finally:
             with contextlib.suppress(CollectiveError):  # a failed query may have ended it
                 self.rows("RELEASE reading")
-            self._read_transactions.pop()
+            self._local.read_transactions -= 1
 
     def _error(self, error: sqlite3.Error) -> CollectiveError:
         self._sync_failed = self._sync_failed or _code(error) in FAILED_SYNCS
@@ -291,6 +332,11 @@ class Database:
         for name, function in functions.items():
             self._writing.create_function(name, -1, function)
         self._writing.executescript(script)
+
+
+def _blob_bytes(*rows: Sequence[object]) -> int:
+    """The length of their blobs and texts."""
+    return sum(map(length_hint, chain(*rows)))
 
 
 def _rows_in_memory(connection: sqlite3.Connection, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:

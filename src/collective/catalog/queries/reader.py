@@ -17,7 +17,6 @@ from typing import NamedTuple, Self
 from cryptography import x509
 
 from collective.catalog.database.connection import Database
-from collective.catalog.database.remembered import RememberingDatabase
 from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import ParsedEntry, decode, decrypt_part, decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
@@ -61,7 +60,7 @@ class Reader:
     @classmethod
     def open(cls, path: Path, own_domain: str) -> Self:
         """Open a database for reading only. Raises: Misconfigured."""
-        return cls(RememberingDatabase(path), own_domain)
+        return cls(Database(path), own_domain)
 
     def close(self) -> None:
         self.database.close()

@@ -1,15 +1,16 @@
-"""Answers that a reader remembers are those of the database, whoever changes it."""
+"""Cached results are those of the database, whoever changes it."""
 
 import contextlib
 import sqlite3
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from collective.catalog import Reader
-from collective.catalog.database.connection import Database
-from collective.catalog.database.remembered import MOST_ANSWERS, RememberingDatabase
+from collective.catalog.database.connection import MOST_CACHED, Database
 
 QUESTION = "SELECT value FROM meta WHERE key = ?"
 
@@ -21,10 +22,10 @@ def written(tmp_path):
     database.close()
 
 
-@pytest.fixture
-def reader(written):
+@pytest.fixture(params=["of a mount", "of the coordinator"])
+def reader(written, request):
     opened = Reader.open(written.path, "alice.media.collective")
-    yield opened.database
+    yield opened.database if request.param == "of a mount" else written
     opened.close()
 
 
@@ -33,10 +34,15 @@ def put(database, value):
         connection.execute("INSERT OR REPLACE INTO meta (key, value) VALUES ('looked at', ?)", (value,))
 
 
+def in_another_thread(function, *arguments):
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(function, *arguments).result()
+
+
 def count_questions(database, monkeypatch):
     asked = []
-    rows = Database.rows
-    monkeypatch.setattr(Database, "rows", lambda self, *question: asked.append(question) or rows(self, *question))
+    rows = Database._query
+    monkeypatch.setattr(Database, "_query", lambda self, *question: asked.append(question) or rows(self, *question))
     return asked
 
 
@@ -74,15 +80,57 @@ def test_what_is_rolled_back_is_never_seen(written, reader):
     put(written, 1)
     with contextlib.suppress(ZeroDivisionError), written.change() as connection:
         connection.execute("UPDATE meta SET value = 2 WHERE key = 'looked at'")
-        assert reader.row(QUESTION, "looked at") == (1,)
+        assert written.row(QUESTION, "looked at") == (2,)
+        assert in_another_thread(reader.row, QUESTION, "looked at") == (1,)
         raise ZeroDivisionError
     assert reader.row(QUESTION, "looked at") == (1,)
 
 
+@pytest.mark.parametrize("by_cursor", [False, True])
+def test_what_a_read_transaction_sees_is_not_cached(written, reader, by_cursor):
+    put(written, 1)
+    with reader.each("SELECT * FROM meta") if by_cursor else reader.read_transaction():
+        assert reader.value(QUESTION, "looked at") == 1
+        put(written, 2)
+        assert reader.value(QUESTION, "looked at") == 1
+        assert in_another_thread(reader.value, QUESTION, "looked at") == 2
+        assert reader.value(QUESTION, "looked at") == 1
+    assert reader.value(QUESTION, "looked at") == 2
+
+
+def test_a_cached_result_is_never_older_than_an_earlier_query(written, reader):
+    put(written, 0)
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(lambda: [put(written, value) for value in range(100)])
+        while not writing.done():
+            ((uncached,),) = reader._query(QUESTION, ["looked at"])
+            assert reader.value(QUESTION, "looked at") >= uncached
+    assert reader.value(QUESTION, "looked at") == 99
+
+
+def test_a_caller_may_change_its_result(written, reader):
+    put(written, 1)
+    for _ in range(3):
+        assert reader.rows(QUESTION, "looked at").pop() == (1,)
+
+
+def test_large_results_and_parameters_are_not_cached(reader):
+    reader.rows("SELECT zeroblob(100000)")
+    reader.rows(QUESTION, "x" * 100_000)
+    reader.rows_in("SELECT 1 FROM meta WHERE key IN ({})", ids=range(1000))
+    assert not reader.memo()
+
+
+def test_a_closed_database_leaves_no_mapping(written):
+    assert str(written.path) in Path("/proc/self/maps").read_text()
+    written.close()
+    assert str(written.path) not in Path("/proc/self/maps").read_text()
+
+
 def test_memory_is_limited(written, reader):
-    for value in range(3 * MOST_ANSWERS):
+    for value in range(3 * MOST_CACHED):
         reader.row(QUESTION, f"no such key {value}")
-    assert len(reader._answers[1]) <= MOST_ANSWERS
+    assert len(reader._cached[1]) <= MOST_CACHED
 
 
 def test_locks_of_sqlite_outlive_a_reader(written, tmp_path):
@@ -100,8 +148,8 @@ def test_locks_of_sqlite_outlive_a_reader(written, tmp_path):
 
 
 def test_without_a_wal_index_every_question_is_asked(written, monkeypatch):
-    monkeypatch.setattr("collective.catalog.database.remembered._OPEN_FILES", written.path.parent / "none")
-    reader = RememberingDatabase(written.path)
+    monkeypatch.setattr("collective.catalog.database.wal_index._OPEN_FILES", written.path.parent / "none")
+    reader = Database(written.path)
     asked = count_questions(reader, monkeypatch)
     for value in (1, 2):
         put(written, value)
