@@ -84,8 +84,10 @@ _LAST_PAGE_ROW = (
 
 def put_pages(writer: FeedWriter, names_and_pages: dict[bytes, bytes]) -> None:
     """Keep pages under their names (the caller has checked them)."""
-    statement = f"INSERT OR IGNORE INTO pages (rowid, name, page) VALUES ({_LAST_PAGE_ROW} + 1, ?, ?)"
-    writer.database.execute_many(statement, list(names_and_pages.items()))
+    with writer.database.change():
+        first = writer.database.value(f"SELECT {_LAST_PAGE_ROW} + 1")
+        rows = [(rowid, name, page) for rowid, (name, page) in enumerate(names_and_pages.items(), first)]
+        writer.database.execute_many("INSERT OR IGNORE INTO pages (rowid, name, page) VALUES (?, ?, ?)", rows)
 
 
 def delete_pages(writer: FeedWriter, names: Iterable[bytes]) -> None:

@@ -50,7 +50,10 @@ def unproven_members(writer: FeedWriter) -> frozenset[str]:
 
 def failed_members(writer: FeedWriter) -> frozenset[str]:
     """Members that lacked a quarter or more of what they were asked for last."""
-    return frozenset(writer.database.column("SELECT domain FROM examined_members WHERE failed"))
+    memo = writer.database.memo()  # a commit asks for each version that it places
+    if failed_members not in memo:
+        memo[failed_members] = writer.database.column("SELECT domain FROM examined_members WHERE failed")
+    return frozenset(memo[failed_members])
 
 
 def note_examined(writer: FeedWriter, domain: str, examined: ExaminedMember) -> None:

@@ -47,10 +47,6 @@ MAX_BATCH_BYTES = 4 * MIB  # of the changes that are sent with one call
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
 _DELETE = "DELETE FROM staged WHERE number = ?"
-_NUMBER_OF = (
-    "SELECT number FROM staged WHERE writer = ?1 AND random = ?2"
-    " UNION ALL SELECT 0 FROM operations WHERE writer = ?1 AND random = ?2"
-)
 # an upper bound that reads two rows; a count reads all
 _QUEUED_AT_MOST = "SELECT coalesce((SELECT max(number) FROM staged) - (SELECT min(number) FROM staged) + 1, 0)"
 
@@ -106,27 +102,31 @@ def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Ch
 
 def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], now: float) -> list[int]:
     """As `enqueue`, without a limit; inside a change."""
-    connection, numbers, added = writer.database.connection(), [], []
-    for one in changes:
-        key = one.operation.id.writer, one.operation.id.random
-        if key[0] != writer.own_domain or len(key[1]) != ID_BYTES:
-            raise Refused("a change without an id of this home cannot be queued")
-        if known := connection.execute(_NUMBER_OF, key).fetchall():
-            numbers.append(known[0][0])
-            continue
-        layout = one.layout if one.HasField("layout") else None
-        raw = Change(operation=one.operation, promised=one.promised, layout=layout).SerializeToString()
-        size = len(raw) + sum(map(len, one.pages)) + sum(map(len, one.key_pages))
-        cursor = connection.execute(
-            "INSERT INTO staged (feed_id, writer, random, state, since_ms, size_bytes, version_id, operation)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-            (store_id, *key, WAITING, int(now * 1000), size, one.layout.version_id or None, raw),
-        )
-        numbers.append(cursor.lastrowid)
-        added.append(one)
-    keep_pages(writer, added)
+    database, own = writer.database, writer.own_domain
+    randoms = [one.operation.id.random for one in changes]
+    if any(one.operation.id.writer != own for one in changes) or any(len(one) != ID_BYTES for one in randoms):
+        raise Refused("a change without an id of this home cannot be queued")
+    applied = "SELECT random, 0 FROM operations WHERE writer = ? AND random IN ({})"
+    queued = "SELECT random, number FROM staged WHERE writer = ? AND random IN ({})"
+    numbers = dict(database.rows_in(applied, own, ids=randoms) + database.rows_in(queued, own, ids=randoms))
+    added: dict[bytes, Change] = {}
+    rows = []
+    for random, one in zip(randoms, changes, strict=True):
+        if random not in numbers and random not in added:
+            added[random] = one
+            layout = one.layout if one.HasField("layout") else None
+            raw = Change(operation=one.operation, promised=one.promised, layout=layout).SerializeToString()
+            size = len(raw) + sum(map(len, one.pages)) + sum(map(len, one.key_pages))
+            rows.append((store_id, own, random, WAITING, int(now * 1000), size, one.layout.version_id or None, raw))
+    database.execute_many(
+        "INSERT INTO staged (feed_id, writer, random, state, since_ms, size_bytes, version_id, operation)"
+        " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+        rows,
+    )
+    numbers.update(database.rows_in(queued, own, ids=[*added]))
+    keep_pages(writer, added.values())
     note_queued(writer)
-    return numbers
+    return [numbers[random] for random in randoms]
 
 
 def keep_pages(writer: FeedWriter, changes: Iterable[Change]) -> None:
@@ -196,25 +196,28 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
     is all there will ever be, and the row goes at once.
     """
     statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ?, operation = ? WHERE number = ?"
-    store_of = cache(writer.reader.store)
-    with writer.database.change():
-        for number, outcome in zip(numbers, outcomes, strict=True):
-            row = writer.database.row("SELECT feed_id, operation FROM staged WHERE number = ?", number)
-            if row is None:
+    database, store_of = writer.database, cache(writer.reader.store)
+    done = defaultdict[str, list[int]](list)  # by reason
+    with database.change():
+        feeds = dict(database.rows_in("SELECT number, feed_id FROM staged WHERE number IN ({})", ids=numbers))
+        for number, outcome in dict(zip(numbers, outcomes, strict=True)).items():
+            if number not in feeds:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                change = Change.FromString(row[1])
+                change = Change.FromString(database.value("SELECT operation FROM staged WHERE number = ?", number))
                 change.promised = False  # no reservation lasts until a retry
                 change.refused_nanoseconds = int(now * 1e9) if is_blocking(change.operation, outcome) else 0
                 # an adopter gets all of these, so later changes have to be made on top of them
-                awaits_adopter = names_removal(outcome.reason, store_of(row[0]).owner)
+                awaits_adopter = names_removal(outcome.reason, store_of(feeds[number]).owner)
                 shown = awaits_adopter or change.operation.WhichOneof("change") in LASTING
-                writer.database.execute(statement, REFUSED, outcome.reason, shown, change.SerializeToString(), number)
+                database.execute(statement, REFUSED, outcome.reason, shown, change.SerializeToString(), number)
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
-                if store_of(row[0]).readable:
-                    writer.database.execute(statement, DONE, outcome.reason, True, row[1], number)
+                if store_of(feeds[number]).readable:
+                    done[outcome.reason].append(number)
                 else:
-                    writer.database.execute(_DELETE, number)
+                    database.execute(_DELETE, number)
+        for reason, alike in done.items():
+            database.execute_in("UPDATE staged SET state = ?, reason = ? WHERE number IN ({})", DONE, reason, ids=alike)
         note_queued(writer)
 
 

@@ -13,6 +13,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import fields
+from contextlib import nullcontext
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
@@ -132,7 +133,8 @@ class InodeTables:
     def place(self, number: int) -> tuple[int, bytes] | None:
         """(parent, name) of an inode, one of them; None of the root and of what is gone."""
         query = "SELECT parent, name FROM links WHERE store = ? AND inode = ?"
-        with self._database.each(query, self._store, bounded(number)) as stored:
+        is_new = number > self._highest
+        with nullcontext(()) if is_new else self._database.each(query, self._store, bounded(number)) as stored:
             for parent, name in chain(reversed(self._given_names[number]), stored):
                 if self._names[parent].get(name, number) == number:
                     return parent, name
