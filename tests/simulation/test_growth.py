@@ -74,7 +74,7 @@ class Ledger:
             active_members=lambda: {member.domain: member for member in self.known},
             change_counter=lambda: self.changes,
         )
-        self.writer = SimpleNamespace(database=SimpleNamespace(column=lambda *query: []))
+        self.writer = SimpleNamespace(database=SimpleNamespace(memo=dict, column=lambda *query: []))
         self.known = [
             cast(Member, SimpleNamespace(domain=domain, record=card_of(number), removed=False))
             for number, domain in enumerate(DOMAINS)
