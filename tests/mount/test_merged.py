@@ -199,6 +199,26 @@ def test_a_queued_change_keeps_its_folder_s_date_and_hides_no_other_change(homes
     assert homes.names("Up") == ["film", "poster", "second"]
 
 
+@pytest.mark.parametrize("refused", [1, 100])
+def test_refused_files_do_not_freeze_their_folder_s_date(homes: Homes, refused: int) -> None:
+    """A scanner skips a folder whose date is the same."""
+    put(homes.alice, b"/media/Up/film")
+    homes.federation.sync()
+    folder, tree = homes.alice.reader.tree.resolve(b"/media/Up"), homes.carol.reader.tree
+    for inode in range(1000, 1000 + refused):
+        create = {"inode": inode, "parent": folder.number, "name": b"%d" % inode, "mode": FILE}
+        id_, time_ns = operation_id(homes.carol.reader.own_domain), folder.ctime_ns + 1
+        queued = submit_pb2.StagedOperation(operation={"id": id_, "time_nanoseconds": time_ns, "create": create})
+        outbox.keep_refused(homes.carol.writer, folder.store_id, [(queued, REFUSAL)], now=0.0)
+    assert tree.get(folder.ino).mtime_ns == folder.ctime_ns + 1
+    homes.federation.clock.advance(60)
+    put(homes.alice, b"/media/Up/poster")
+    homes.federation.sync()
+    date = homes.alice.reader.tree.get(folder.ino).mtime_ns
+    assert date > folder.ctime_ns + 1
+    assert tree.get(folder.ino).mtime_ns == dict(tree.list(tree.parent(folder.ino)))[b"Up"].mtime_ns == date
+
+
 def test_entries_with_one_time_all_show(homes: Homes) -> None:
     """A large command is split into several, which arrive one by one."""
     for count in (1, 2, 3):

@@ -56,6 +56,7 @@ class Overlay:
         self.places: dict[int, NameOverride] = {}  # by ino, a name that was given here
         self.kept: dict[int, RetainedInode] = {}
         self.dropped_overrides = 0
+        self.has_refused = False  # whether some changes stay until a user retries or discards them
         self._touched = OverridesBySeq()  # by operations that are not settled
         self._unpacked: set[NodeOverride] = set()
 
@@ -226,8 +227,15 @@ class Overlay:
         """Where the content is the base's, so is its size: others may have written since the inode was overridden."""
         if override.content is None:
             with suppress(NotFound, Refused):
-                return self.refresh_content(override.ino)
+                node = self.refresh_content(override.ino)
+                return self._with_later_dates(node) if self.has_refused and node and node.is_directory else node
         return override.node
+
+    def _with_later_dates(self, folder: Node) -> Node:
+        """Scanners skip a folder whose date stays, so a refused change must not hide the dates of later commits."""
+        base = folder if folder.ino in self.fresh else self.base.get(folder.ino)
+        is_later = base.ctime_ns > folder.ctime_ns
+        return folder._replace(mtime_ns=base.mtime_ns, ctime_ns=base.ctime_ns) if is_later else folder
 
     def standing_again(self, ino: int) -> Node | None:
         """An inode that was removed here, when the base came to give it a name that was not removed here."""
