@@ -1,7 +1,11 @@
 """Concurrent callers share a call, and not each other's fate."""
 
 import asyncio
+from contextlib import closing
 
+from simulation.loop import VirtualLoop
+
+from collective.core.backoff import Backoff
 from collective.core.batching import Batcher
 
 
@@ -71,3 +75,34 @@ async def test_no_caller_hangs_after_closing():
     await work.batcher.close()
     work.goes_on.set()
     assert await asyncio.gather(*tasks, work.batcher.submit(8)) == [1, 2, 4, 8]
+
+
+def batch_times(arrivals, hurried=()):
+    """When batches begin, with pauses of 1 to 4 seconds."""
+    began = []
+
+    async def work(items):
+        began.append(round(loop.time(), 1))
+
+    async def arrive(at):
+        await asyncio.sleep(at)
+        if at in hurried:
+            batcher.hurry()
+        await batcher.submit(at)
+
+    async def run():
+        await asyncio.gather(*map(arrive, arrivals))
+        await batcher.close()
+
+    batcher = Batcher(work, Backoff(1, 4))
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(run())
+    return began
+
+
+def test_pauses_grow_during_a_stream_and_are_short_again_after_it():
+    assert batch_times([0, 0.5, 2, 4, 6, 8, 30, 30.5]) == [0, 1, 3, 7, 11, 30, 31]
+
+
+def test_hurry_ends_one_pause():
+    assert batch_times([0, 0.5, 2, 4, 5, 5.5], hurried=[5]) == [0, 1, 3, 5, 6]

@@ -50,6 +50,7 @@ def queue_for(committer: SlowCommitter, *, needs_room: bool = False) -> StoreQue
         _upload_again=ignore,
         _before_sending=ignore,
         _overtakable=lambda queue: (),
+        _hurry_uploads=lambda: None,
     )
 
 

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-from collective.core.tasks import Tasks, end_all
+from collective.core.backoff import Backoff
+from collective.core.tasks import Tasks, end_all, is_set_within
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -14,15 +15,16 @@ Result = TypeVar("Result")
 
 class Batcher(Generic[Item, Result]):
     """Runs `work` on one batch of items at a time. The first item goes at once; the next batch gathers while one runs,
-    and for `pause_seconds` after it. The callers limit its size, by how many they are.
+    and during the `pauses` after it, which grow while items keep coming. The number of callers limits its size.
 
     When a batch fails each caller runs `work` on its item alone, so that an error reaches only those whom it concerns:
     `work` must be safe to repeat.
     """
 
-    def __init__(self, work: Callable[[list[Item]], Awaitable[Result]], pause_seconds: float = 0.0) -> None:
+    def __init__(self, work: Callable[[list[Item]], Awaitable[Result]], pauses: Backoff | None = None) -> None:
         self._work = work
-        self._pause_seconds = pause_seconds
+        self._pauses = pauses or Backoff()
+        self._hurry = asyncio.Event()
         self._waiting: dict[asyncio.Future[list[Result]], Item] = {}  # a future gets the result, or nothing
         self._is_running = False
         self._tasks = Tasks()
@@ -38,6 +40,10 @@ class Batcher(Generic[Item, Result]):
         results = await done
         return results[0] if results else await self._work([item])
 
+    def hurry(self) -> None:
+        """End the pause, or skip the next one."""
+        self._hurry.set()
+
     async def close(self) -> None:
         """Stop the batch that runs. Callers that still wait go on alone."""
         await self._tasks.cancel()
@@ -48,7 +54,11 @@ class Batcher(Generic[Item, Result]):
         while batch := list(self._waiting):
             wanted = [done for done in batch if not done.cancelled()]
             self._answer(batch, await self._attempt(wanted) if wanted else [])
-            await asyncio.sleep(self._pause_seconds)
+            await asyncio.sleep(0)  # the callers may have their next items
+            if (seconds := self._pauses.next()) and await is_set_within(self._hurry, seconds):
+                self._hurry.clear()
+                self._pauses.reset()
+        self._pauses.reset()
         self._is_running = False
 
     async def _attempt(self, batch: list[asyncio.Future[list[Result]]]) -> list[Result]:

@@ -83,11 +83,10 @@ class WriteBack:
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_room)
         self._timing = timing = SendTiming(self._may_rest)
-        uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author, self._clock)
-        self._hung_uploads = uploads.hung
+        self._uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author, self._clock)
         is_committed = self._library.has_change
         self._contents = FileFlusher(
-            self.journal, self.dirty, uploads, timing, self._clock, self._observer, self._queue, is_committed
+            self.journal, self.dirty, self._uploads, timing, self._clock, self._observer, self._queue, is_committed
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
@@ -113,7 +112,7 @@ class WriteBack:
 
     def unsent(self) -> Iterator[UnsentChange]:
         """What the library does not show yet, contents first."""
-        hung = self._hung_uploads()
+        hung = self._uploads.hung()
         for file in self.dirty:
             if file.dirty and not self._is_removed(file):
                 failure = self._contents.waiting.get(file.ino) or hung.get(file.ino)
@@ -726,6 +725,7 @@ class WriteBack:
                 self._contents.upload_again,
                 self._mark_in_doubt,
                 self._contents.overtakable,
+                self._uploads.hurry,
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

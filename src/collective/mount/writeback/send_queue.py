@@ -104,6 +104,7 @@ class StoreQueue:
     _upload_again: Callable[[StoreQueue, list[QueuedChange]], None]
     _before_sending: Callable[[StoreQueue, list[QueuedChange]], None]
     _overtakable: Callable[[StoreQueue], Sequence[int]]  # tickets that do not hold the next batch
+    _hurry_uploads: Callable[[], None]
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
@@ -316,6 +317,7 @@ class StoreQueue:
             while not self._items.keys().isdisjoint(waiting):
                 if check is not None:
                     check()
+                self._hurry_uploads()
                 try:
                     async with asyncio.timeout(patience):
                         await self._woken.wait()

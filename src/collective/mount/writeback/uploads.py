@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from collective.catalog import Inline, VersionReference
 from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.core.backoff import Backoff
 from collective.core.batching import Batcher
 from collective.core.clock import Clock
 from collective.core.errors import Corrupt, NotFound, Unreachable
@@ -33,7 +34,7 @@ HUNG_SECONDS = 60.0  # without progress; an upload to a silent node takes minute
 SMALL_BYTES = 256 * KIB
 UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
 """By the largest size. Each has its plain and its encrypted bytes in memory, a large one 64 MiB of them."""
-GATHER_SECONDS = 0.05  # between two batches of small contents
+GATHER_SECONDS, LONGEST_GATHER_SECONDS = 0.05, 0.2  # between two batches of small contents; each costs two syncs
 PACED_BYTES = MIB  # smaller contents are many, and each is little work
 SEGMENTS_AT_ONCE = 128  # a whole chunk
 QUIET_SECONDS = 0.05
@@ -178,7 +179,8 @@ class Uploads:
         self._pace = pace
         self._author = author
         self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
-        self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
+        self._small_reads = Batcher[Parts, None](self._read_together, Backoff(GATHER_SECONDS, LONGEST_GATHER_SECONDS))
+        self.hurry = self._small_reads.hurry
         self.close = self._small_reads.close
         self._progress: dict[FrozenBytes, tuple[int, float]] = {}  # ino, and when its upload began or last read
 
@@ -197,6 +199,8 @@ class Uploads:
             return self._change(frozen, frozen.base.to_content())
         read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
         async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
+            if self._gates[SMALL_BYTES].locked():
+                self.hurry()  # the batch cannot grow
             plain = FrozenBytes(frozen, read, self._open_source, self._pace)
             if frozen.size_bytes <= INLINE_LIMIT_BYTES:
                 data = bytearray(frozen.size_bytes)
