@@ -1,9 +1,10 @@
 """What the ways in which programs save files cost, and how long after the program's end a friend has them.
 
     python benchmarks/saving.py [WAY …] [--files 300] [--size 30000] [--strategy media] [--at-friend]
+                                [--delay MS] [--one-port]
 
 alice saves in her mount, as fast as it lets her. bob follows the DataStore and holds the second copies; with
-`--at-friend` it is his.
+`--at-friend` it is his. `--delay` puts a line of 50 Mbit/s between them, which needs root and nftables.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ import sqlite3
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
+from distant import drop_ports
 from support.homes import Federation, Home, wait_for
+from support.networks import Line, Network
 from support.processes import processes_of, used_by
 
 from collective.catalog.database.connection import open_for_reading
@@ -127,9 +130,23 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=30_000, help="bytes of a file")
     parser.add_argument("--strategy", default="media")
     parser.add_argument("--at-friend", action="store_true")
+    parser.add_argument("--delay", type=float, metavar="MS", help="there and back")
+    parser.add_argument("--one-port", action="store_true", help="with --delay: copies need a tunnel to bob's node")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="collective-bench-") as root, closing(Federation(Path(root))) as federation:
-        homes = [federation.found("alice"), federation.join("bob")]
+    with tempfile.TemporaryDirectory(prefix="collective-bench-") as root, ExitStack() as stack:
+        network = stack.enter_context(closing(Network())) if arguments.delay else None
+        federation = stack.enter_context(closing(Federation(Path(root))))
+        if network is None:
+            homes = [federation.found("alice"), federation.join("bob")]
+        else:
+            here, there = network.host("alice"), network.host("bob")
+            network.line(Line(rtt_ms=arguments.delay, mbit=50))
+            homes = [
+                federation.found("alice", address="0.0.0.0", hidden=True, prefix=here.prefix),
+                federation.join("bob", address="0.0.0.0", hidden=True, prefix=there.prefix),
+            ]
+            if arguments.one_port:
+                drop_ports(there, homes[1].ports[1:])
         for home in homes:
             home.start()
         federation.connected()
