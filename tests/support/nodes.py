@@ -110,6 +110,7 @@ class RunningNode:
 
     async def stop(self) -> None:
         await self.server.stop()
+        await self.service.push_connections.close()
         await self.store.close()
 
 

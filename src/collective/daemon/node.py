@@ -136,6 +136,7 @@ async def run_node(
                 task.cancel()
     finally:
         await server.stop()
+        await service.push_connections.close()
         await store.close()
 
 

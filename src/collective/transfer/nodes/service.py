@@ -54,9 +54,10 @@ from collective.net.methods import NODE_DATA, guarded
 from collective.transfer.content.shared_memory import SharedReceiver
 from collective.transfer.content.small_chunks import ask_present, bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
+from collective.transfer.nodes.push_connections import PushConnections
 from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk
 from collective.transfer.nodes.uplink import Uplink
-from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.peers.dialing import Dial
 from collective.wire import feed_pb2, lane_pb2
 
 SENDERS_KEPT = 32_768  # chunks whose senders are remembered: 256 GiB of films, 7 MB
@@ -94,6 +95,7 @@ class NodeService:
         self._instance_id = os.urandom(8)
         self._shared = SharedReceiver()
         self._uplink = Uplink()
+        self.push_connections = PushConnections(self.dial)
         self.shown = TicketSessions(self.policy, self.clock)
         self._status_thread = started_pool(1, "status")  # reads may occupy all others
         self._heads_thread = started_pool(1, "heads")  # one, so that comparing and replacing a head is atomic
@@ -295,22 +297,21 @@ class NodeService:
     async def push(self, caller: DataCaller, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         """Send chunks from this disk to another member's node; what is there already is left out."""
         tries, recipient = 0, parse_address(request.node_address)
+        ticket = lane_pb2.PresentRequest(signed_ticket=request.signed_ticket)
         if leaves_home := recipient.domain != self.policy.member_domain:
             self._uplink.limit(request.bytes_per_second)
         while True:
-            connection = await dial_first(self.dial, recipient, request.lane_addresses)
-            try:
-                if leaves_home:
-                    self._uplink.pace(connection)
-                shown = await PRESENT.ask(connection, lane_pb2.PresentRequest(signed_ticket=request.signed_ticket), 10)
-                at_once = 1 if request.bytes_per_second else PUSHES_AT_ONCE
-                return await self._push_all(connection, shown.handle, list(request.chunk_ids), at_once)
-            except Unreachable:
-                tries += 1
-                if tries >= PATHS_TRIED or not connection.is_closed:
-                    raise  # else the path failed: over the next one only what is not there yet is sent
-            finally:
-                await connection.close()
+            async with self.push_connections.to(recipient, request.lane_addresses, reuse=not tries) as connection:
+                try:
+                    if leaves_home:
+                        self._uplink.pace(connection)
+                    shown = await PRESENT.ask(connection, ticket, 10)
+                    at_once = 1 if request.bytes_per_second else PUSHES_AT_ONCE
+                    return await self._push_all(connection, shown.handle, list(request.chunk_ids), at_once)
+                except Unreachable:
+                    tries += 1
+                    if tries >= PATHS_TRIED or not connection.is_closed:
+                        raise  # else the path failed: over the next one only what is not there yet is sent
 
     async def _push_all(
         self, connection: DataConnection, handle: int, chunk_ids: list[bytes], at_once: int
