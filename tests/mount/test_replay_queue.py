@@ -211,3 +211,23 @@ def test_the_backlog_shrinks_after_an_outage(small_limits: None) -> None:
     lengths = [length for _, length in copy_tree(Restarting(0), 1500, 0.001)]
     assert max(lengths) == 600
     assert lengths[-1] <= 200
+
+
+@pytest.mark.parametrize(("upload_seconds", "batches"), [(0.008, [(0.008, 2)]), (1, [(0.02, 1), (1, 1)])])
+def test_an_fsync_sends_a_create_with_its_content_if_the_upload_is_quick(upload_seconds, batches) -> None:
+    committer = SlowCommitter(0.001)
+
+    async def work() -> None:
+        queue = queue_for(committer)
+        running = asyncio.ensure_future(queue.run())
+        create = feed_pb2.TreeOperation(create={"parent": 1, "name": b"pack", "inode": 2})
+        queue.creates[2] = queue.add_operation(1, create, of_directory=False)
+        content = QueuedChange([2], submit_pb2.StagedOperation())
+        queue.add(content, Keys((2,)), ready=False, holds=True)
+        loop.call_later(upload_seconds, queue.make_ready, content)
+        await queue.finished([content.ticket])
+        running.cancel()
+
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(work())
+    assert committer.sent == batches

@@ -363,6 +363,7 @@ class StoreQueue:
         while True:
             await self._takeable.wait()
             await self._gather(max(QUIET_SECONDS, took_seconds))
+            await self._wait_for_fresh_upload()
             self._hurry.clear()
             self._takeable.clear()
             with self.schedule.passing(self._overtakable(self)):
@@ -388,6 +389,15 @@ class StoreQueue:
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
         self._batches.take(loop.time())
+
+    async def _wait_for_fresh_upload(self) -> None:
+        """At an fsync the file's create is ready just before its content: in one batch they take one entry, not two."""
+        content = self._items.get(self.schedule.first_holding)
+        if self._waiters and content is not None and self.creates:
+            left = content.added_at + QUIET_SECONDS - asyncio.get_running_loop().time()
+            if left > 0:
+                self._hurry.clear()  # `make_ready` sets it
+                await is_set_within(self._hurry, left)
 
     def _may_wait(self) -> bool:
         return not (self._hurry.is_set() or self._needs_room() or self._last_removal in self._items)
