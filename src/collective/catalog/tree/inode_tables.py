@@ -12,8 +12,8 @@ from __future__ import annotations
 import stat
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import fields
 from contextlib import nullcontext
+from dataclasses import fields
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
