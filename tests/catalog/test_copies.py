@@ -186,25 +186,16 @@ def test_not_all_of_many_hosts_state_each_change_at_once(federation: TestFederat
     assert [holdings.restate_holdings(one.writer) for one in hosts] == [False, False, True, True]
 
 
-def test_in_a_stream_of_backups_one_statement_covers_an_entry_and_its_copy(federation: TestFederation) -> None:
+def test_a_backup_s_entry_is_stated_before_its_copy_arrives(federation: TestFederation) -> None:
+    """The entry may also hold an inline file, whose fsync must not wait for a large file's transfer."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
     federation.sync()
     holdings.restate_holdings(bob.writer)
-
-    def store_at(*members: str) -> list[bytes]:
-        versions = put_versions(alice, store_id, 1, [*members])
-        federation.pull(alice, bob)
-        return versions
-
-    versions = store_at(ALICE, BOB)
-    assert not holdings.restate_holdings(bob.writer, lazily=True)
-    holdings.hold(bob.writer, store_id, versions)
-    assert last_statement(bob, store_id).followed_seq == alice.reader.head(store_id).seq
-    store_at(ALICE, BOB)  # this copy never arrives
-    assert holdings.restate_holdings(bob.writer)
-    store_at(ALICE)
+    put_versions(alice, store_id, 1, [ALICE, BOB])
+    federation.pull(alice, bob)
     assert holdings.restate_holdings(bob.writer, lazily=True)
+    assert last_statement(bob, store_id).followed_seq == alice.reader.head(store_id).seq
 
 
 def test_rights_raise_the_settings_counter_and_an_acknowledged_copy_does_not(federation: TestFederation) -> None:

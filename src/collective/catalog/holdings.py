@@ -129,7 +129,6 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
     was stated.
 
     Lazily: only of backup DataStores, whose writers wait for it; a stream of changes elsewhere is stated in portions.
-    Nor while the last entry's copy is expected here: its statement will cover the entry.
     `as_first_host`: only where this home is among the first hosts, as many as copies are asked for: enough for writers.
     After an epoch of the own feed opened, or where versions were not stated by name yet, everything held is compared
     with the statements.
@@ -149,7 +148,7 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
         if epoch == compared and (is_own or not is_behind):
             continue
         store = writer.reader.store(store_id)
-        if epoch == compared and lazily and (store.strategy != feed_pb2.BACKUP or _expects_copy(writer, store_id)):
+        if epoch == compared and lazily and store.strategy != feed_pb2.BACKUP:
             continue
         if epoch == compared and as_first_host:
             hosts = writer.choose_hosts(store_id, store.replicas, store.hosts)
@@ -165,11 +164,6 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
     if epoch != compared:
         writer.database.set_meta("statements_compared", epoch)
     return stated
-
-
-def _expects_copy(writer: FeedWriter, store_id: bytes) -> bool:
-    query = "SELECT 1 FROM missing_copies WHERE domain = ? AND feed_id = ? AND seq = ? LIMIT 1"
-    return writer.database.has(query, writer.own_domain, store_id, writer.reader.head(store_id).seq)
 
 
 def _unpublished(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:
