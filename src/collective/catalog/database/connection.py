@@ -137,7 +137,7 @@ class Database:
         return self._memo[1]
 
     def _cache(self) -> dict[Any, Any]:
-        """That of the latest commit; an empty one of its own for a thread that may see another state."""
+        """The cache of the latest commit; a throwaway one for a thread that may see another state."""
         header = self._index_header
         if header is None or self._local.read_transactions:
             return {}
@@ -149,7 +149,7 @@ class Database:
         return cache
 
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
-        """All rows of a query. Raises: what `database_error` makes of a failure."""
+        """All rows of a query; `values` must be hashable. Raises: what `database_error` makes of a failure."""
         if len(values) > MOST_CACHED_VALUES or self._writer_thread == threading.get_ident():
             return self._query(query, values)
         cache, key = self._cache(), (query, values)

@@ -27,7 +27,7 @@ class _Idle(NamedTuple):
 
 
 class PushConnections:
-    """Close it after the last push."""
+    """A pool of them, by recipient. Close it after the last push."""
 
     def __init__(self, dial: Dial) -> None:
         self._dial = dial
