@@ -28,6 +28,7 @@ from collective.net.data.connection import DataConnection
 from collective.transfer.nodes import directory, service
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
+from collective.transfer.nodes.push_connections import PushConnections
 from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, ROUND_SECONDS, NodeDrain
@@ -249,7 +250,7 @@ async def test_a_node_that_cannot_reach_another_keeps_its_connection(home: Home)
     async def away(address: FederatedAddress, place: str) -> DataConnection:
         raise Unreachable(f"{address} does not answer")
 
-    home.first.service.dial = away
+    home.first.service.push_connections = PushConnections(away)
     await home.nodes.refresh()
     first, second = home.nodes.all()
     connection = first.connection
