@@ -34,7 +34,7 @@ from collective.catalog.commit.batch import commit_operations
 from collective.core.errors import Full
 from collective.core.sizes import KIB, MIB
 from collective.mount.journal.records import FillRecord, OperationRecord
-from collective.mount.writeback import pipeline
+from collective.mount.writeback import pipeline, send_queue
 from collective.mount.writeback.file_flushes import FileFlusher
 from collective.wire import feed_pb2, submit_pb2
 
@@ -182,6 +182,7 @@ async def test_a_kill_at_every_await_loses_nothing(world: World, seed: int, monk
     """Whenever the mount dies: the next one brings everything it had been told to keep into the library, once."""
     monkeypatch.setattr(pipeline, "HOLD_SECONDS", 0.1)
     monkeypatch.setattr(pipeline, "TICK_SECONDS", 0.1)
+    monkeypatch.setattr(send_queue, "QUIET_SECONDS", 0)  # more batches, so more places to die
     kill_at = 1
     while (death := await run_until_killed(world, seed, kill_at, world.folder / f"dead-{seed}-{kill_at}")) is not None:
         async with mounted(world, journals=death.journals) as again:
