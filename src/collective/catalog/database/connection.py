@@ -44,7 +44,9 @@ WAL_PAGES = 4000  # of 4 KiB, then they go to the file: a large entry changes a 
 IDS_PER_QUERY = 16_384  # SQLite takes twice as many values
 ROWS_PER_STATEMENT = (128, 16, 1)  # few forms of a statement: SQLite keeps them
 MOST_CACHED = 2048  # results
-MOST_CACHED_ROWS, MOST_CACHED_VALUES, MOST_CACHED_BYTES = 16, 8, 4096  # of one result, and of its query's parameters
+MOST_CACHED_ROWS = 16  # of one result
+MOST_CACHED_VALUES = 8  # parameters of its query
+MOST_CACHED_BYTES = 4096  # of both together
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
 # a temporary file fails with these on a full disk, past a quota, and without a free inode

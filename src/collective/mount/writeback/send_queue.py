@@ -14,6 +14,7 @@ many rarely pays the fixed price of a batch (three syncs, a signed entry, a noti
 machine too. A steady stream with longer gaps, such as photos that arrive over the network, gets one batch each
 STREAM_SECONDS, except for large contents and while the journal needs room. Nor does a removal or a replacing rename
 wait for that: it may release a lock file that a program at another home polls, or free a part of a quota.
+Even while a program waits, a batch gives an upload that has just begun 20 ms to join it.
 
 A batch is sent again until it is answered: every operation carries its id, so the second time changes nothing.
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
@@ -104,7 +105,7 @@ class StoreQueue:
     _upload_again: Callable[[StoreQueue, list[QueuedChange]], None]
     _before_sending: Callable[[StoreQueue, list[QueuedChange]], None]
     _overtakable: Callable[[StoreQueue], Sequence[int]]  # tickets that do not hold the next batch
-    _hurry_uploads: Callable[[], None]
+    _hurry_uploads: Callable[[], None]  # ends the pause in which small uploads gather
 
     def __post_init__(self) -> None:
         self.schedule = Schedule()  # for others to ask; only this queue changes it
