@@ -44,7 +44,7 @@ _WITH_STORES = """
         UNION SELECT (SELECT min(feed_id) FROM staged WHERE feed_id > id) FROM stores)
 """
 _QUEUED_STORES = f"{_WITH_STORES} SELECT id FROM stores"
-_ANY_REFUSED = f"{_WITH_STORES} SELECT 1 FROM staged WHERE feed_id IN stores AND state = 'refused' LIMIT 1"
+_REFUSED_STORES = f"{_QUEUED_STORES} WHERE EXISTS (SELECT 1 FROM staged WHERE feed_id = id AND state = 'refused')"
 # All rows less the others: SQLite counts a whole index by its pages, but tests a condition row by row.
 _COUNT_SHOWN = f"""{_WITH_STORES}
     SELECT (SELECT count(*) FROM staged) - (SELECT count(*) FROM staged WHERE number > ?1) - count(*)
@@ -300,7 +300,7 @@ class JoinedTree:
                 if self._is_outdated(counters):
                     self._rows.clear()
                     self._look_at_queued(committed, counters)
-                self._overlay.has_refused = self._reader.database.has(_ANY_REFUSED)
+                self._overlay.refused_stores = set(self._reader.database.column(_REFUSED_STORES))
             self._checked = counters
         self._lay_on_deferred([ino])
         return self._overlay

@@ -56,7 +56,7 @@ class Overlay:
         self.places: dict[int, NameOverride] = {}  # by ino, a name that was given here
         self.kept: dict[int, RetainedInode] = {}
         self.dropped_overrides = 0
-        self.has_refused = False  # whether some changes stay until a user retries or discards them
+        self.refused_stores: set[bytes] = set()  # where some changes stay until a user retries or discards them
         self._touched = OverridesBySeq()  # by operations that are not settled
         self._unpacked: set[NodeOverride] = set()
 
@@ -228,7 +228,9 @@ class Overlay:
         if override.content is None:
             with suppress(NotFound, Refused):
                 node = self.refresh_content(override.ino)
-                return self._with_later_dates(node) if self.has_refused and node and node.is_directory else node
+                if node and node.store_id in self.refused_stores and node.is_directory:
+                    return self._with_later_dates(node)
+                return node
         return override.node
 
     def _with_later_dates(self, folder: Node) -> Node:
