@@ -182,8 +182,30 @@ def test_not_all_of_many_hosts_state_each_change_at_once(federation: TestFederat
     put_versions(alice, store_id, 1, [ALICE])
     for catalog in hosts:
         federation.pull(alice, catalog)
-    assert [holdings.restate_holdings(one.writer, as_first_host=True) for one in hosts] == [True, True, False, False]
-    assert [holdings.restate_holdings(one.writer) for one in hosts] == [False, False, True, True]
+    began = federation.clock.monotonic()
+
+    def stated_after(seconds: float) -> list[bool]:
+        return [holdings.restate_holdings(one.writer, {store_id: began - seconds}) for one in hosts]
+
+    assert stated_after(0.5) == [False] * 4
+    assert stated_after(2) == [True, True, False, False]
+    assert stated_after(11) == [False, False, True, True]
+
+
+def test_a_running_backup_does_not_put_off_the_statements_of_other_datastores(federation: TestFederation) -> None:
+    bob = federation.add("bob")
+    alice, media = store_of(federation)
+    backup = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    federation.sync()
+    stated_at, behind = {}, []
+    for _ in range(5):
+        for store_id in (media, backup):
+            put_versions(alice, store_id, 1, [ALICE])
+        federation.pull(alice, bob)
+        assert holdings.restate_holdings(bob.writer, stated_at)
+        behind.append(alice.reader.head(media).seq - last_statement(bob, media).followed_seq)
+        federation.clock.advance(0.6)
+    assert behind == [0, 1, 0, 1, 0]
 
 
 def test_a_backup_s_entry_is_stated_before_its_copy_arrives(federation: TestFederation) -> None:
@@ -191,10 +213,9 @@ def test_a_backup_s_entry_is_stated_before_its_copy_arrives(federation: TestFede
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
     federation.sync()
-    holdings.restate_holdings(bob.writer)
     put_versions(alice, store_id, 1, [ALICE, BOB])
     federation.pull(alice, bob)
-    assert holdings.restate_holdings(bob.writer, lazily=True)
+    assert holdings.restate_holdings(bob.writer, {store_id: federation.clock.monotonic()})
     assert last_statement(bob, store_id).followed_seq == alice.reader.head(store_id).seq
 
 

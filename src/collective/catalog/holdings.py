@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import HeldHere, MissingCopy
+from collective.catalog.models import DataStore, HeldHere, MissingCopy
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import NotFound
 from collective.core.spool import Spool
@@ -23,6 +23,8 @@ MISSING_SEARCHED = 4096  # for the exceptions of that form while no member reads
 LOST_PER_QUERY = 1024  # a repair keeps so many in memory for each holder
 ANY_NUMBER = 1 << 30  # of copies
 FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
+STATEMENT_SECONDS = 1.0  # between two statements about a DataStore: each is an entry here and a commit everywhere …
+FURTHER_SECONDS = 10.0  # … and at those hosts for which no writer waits
 
 # a version that a file has, or had and can have again; hosts cannot see that and count every one not released
 LIVE = (
@@ -124,12 +126,12 @@ def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
             _state(writer, store_id, lost=versions)
 
 
-def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host: bool = False) -> bool:
+def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float]) -> bool:
     """State anew up to which entry this home has the hosted feeds, where the last statement is behind; whether anything
     was stated.
 
-    Lazily: only of backup DataStores, whose writers wait for it; a stream of changes elsewhere is stated in portions.
-    `as_first_host`: only where this home is among the first hosts, as many as copies are asked for: enough for writers.
+    `stated_at` has the monotonic time of each DataStore's last statement, and is updated: a stream of changes is stated
+    in portions.
     After an epoch of the own feed opened, or where versions were not stated by name yet, everything held is compared
     with the statements.
     """
@@ -143,17 +145,13 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
         " AND h.domain = ?1 WHERE f.kind = 'store' AND f.seq > 0",
         writer.own_domain,
     )
-    stated = False
+    stated, now = False, writer.clock.monotonic()
     for store_id, is_own, is_behind in rows:
         if epoch == compared and (is_own or not is_behind):
             continue
         store = writer.reader.store(store_id)
-        if epoch == compared and lazily and store.strategy != feed_pb2.BACKUP:
+        if epoch == compared and now < stated_at.get(store_id, -math.inf) + _statement_interval(writer, store):
             continue
-        if epoch == compared and as_first_host:
-            hosts = writer.choose_hosts(store_id, store.replicas, store.hosts)
-            if writer.own_domain not in hosts[: max(FIRST_HOSTS, store.replicas)]:
-                continue
         if epoch != compared and not is_own and lacks_snapshot(writer.reader, store_id):
             continue  # an adopter finds the copies of versions that are unknown here only by the earlier statements
         if is_own or writer.own_domain in store.hosts:
@@ -161,9 +159,18 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
                 gained, lost = _unpublished(writer, store_id) if epoch != compared else ([], [])
                 if gained or lost or not is_own:
                     stated = _state(writer, store_id, gained=gained, lost=lost) or stated
+            stated_at[store_id] = now
     if epoch != compared:
         writer.database.set_meta("statements_compared", epoch)
     return stated
+
+
+def _statement_interval(writer: FeedWriter, store: DataStore) -> float:
+    """Writers wait for the first hosts, as many as copies are asked for; in a backup at each fsync."""
+    hosts = writer.choose_hosts(store.feed_id, store.replicas, store.hosts)
+    if writer.own_domain not in hosts[: max(FIRST_HOSTS, store.replicas)]:
+        return FURTHER_SECONDS
+    return 0.0 if store.strategy == feed_pb2.BACKUP else STATEMENT_SECONDS
 
 
 def _unpublished(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:

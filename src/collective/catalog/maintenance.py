@@ -14,7 +14,7 @@ from collective.catalog.state import shadow_tree
 
 def maintain(writer: FeedWriter, now: float) -> bool:
     """All of it but what is done in slices. `now` in seconds since 1970."""
-    return any([maintain_feeds(writer, now), maintain_settings(writer, now), holdings.restate_holdings(writer)])
+    return any([maintain_feeds(writer, now), maintain_settings(writer, now), holdings.restate_holdings(writer, {})])
 
 
 def maintain_feeds(writer: FeedWriter, now: float) -> bool:

@@ -34,8 +34,6 @@ from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.replicas.rebalancing import Rebalancer
 from collective.wire import feed_pb2, lane_pb2
 
-STATEMENT_SECONDS = 1.0  # between two statements of a host: each is an entry here and a commit everywhere …
-FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
 SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change …
 SETTINGS_COST_FACTOR, SETTINGS_MOST_SECONDS = 1000, 30.0  # … or so many times its CPU time, with many DataStores
 NODE_STATUS_SECONDS = 10.0
@@ -57,8 +55,7 @@ class Maintenance:
         self._relay_policy = relay_policy
         self._placement = placement
         self._settings_pause = Backoff(SETTINGS_SECONDS)
-        self._statement_due = 0.0
-        self._further_statement_due = 0.0
+        self._stated_at: dict[bytes, float] = {}  # by DataStore
         self._no_room_since: float | None = None  # since when no node takes chunks
         self._less_room_since: float | None = None  # since when there is less room than the member record states
         self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
@@ -122,13 +119,7 @@ class Maintenance:
                 changed = maintenance.maintain_settings(self._catalog.writer, self._catalog.clock.wall()) or changed
                 cost_seconds = 0.0 if changed else time.thread_time() - began
                 self._settings_pause.begin(now, min(SETTINGS_COST_FACTOR * cost_seconds, SETTINGS_MOST_SECONDS))
-            lazily, waits = now < self._statement_due, now < self._further_statement_due
-            if holdings.restate_holdings(self._catalog.writer, lazily=lazily, as_first_host=waits):
-                self._statement_due = now + STATEMENT_SECONDS
-                if not waits:
-                    self._further_statement_due = now + FURTHER_SECONDS
-                changed = True
-            return changed
+            return holdings.restate_holdings(self._catalog.writer, self._stated_at) or changed
 
         reported = self._now()
         opened = False
