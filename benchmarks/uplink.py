@@ -1,10 +1,11 @@
 """Three copies of a folder whose owner has one thin uplink to all hosts.
 
-    python benchmarks/uplink.py [--rate MBIT] [--hosts 2] [--folders 4x20000000] [--film MBIT]
+    python benchmarks/uplink.py [--rate MBIT] [--hosts 2] [--folders 4x20000000] [--film MBIT] [--beside]
 
 It prints when half and all of the files had their second copy and all their third, the time that the folder needs on
 that line, and the bytes that the owner sent and received for each of the folder's. Needs root and nftables.
 With --film, a host also plays a minute of film from the owner, from the first file's second copy on.
+With --beside, it prints instead how long files of other DataStores wait for their second copy meanwhile.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import sqlite3
 import tempfile
 import time
 from contextlib import ExitStack, closing
+from itertools import product
 from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
@@ -42,6 +44,14 @@ def play(viewer: Home, library: Path, mbit: float) -> None:
     print(f"  the film began after {player.start_seconds:.1f} s, stood still for {player.stood_still_seconds:.1f} s")
 
 
+def store_beside(owner: Home, source: Path) -> None:
+    for strategy, size_bytes in product(("backup", "media"), (30_000, 17_000_000)):
+        source.write_bytes(os.urandom(size_bytes))
+        began = time.monotonic()
+        owner.ok("put", source, f"/other-{strategy}/{size_bytes}", "--level", "two", timeout=LONGEST_SECONDS)
+        print(f"  {size_bytes:,} bytes, {strategy}: {time.monotonic() - began:.1f} s", flush=True)
+
+
 def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="uplink-")))
@@ -55,6 +65,8 @@ def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
         homes.connected()
         alice = homes.homes["alice"]
         alice.ok("datastore", "create", "/copied", "--replicas", "3")
+        for strategy in ("backup", "media") if asked.beside else ():
+            alice.ok("datastore", "create", f"/other-{strategy}", "--replicas", "2", "--strategy", strategy)
         (folder / "files").mkdir()
         for number in range(files):
             (folder / "files" / str(number)).write_bytes(os.urandom(size_bytes))
@@ -68,6 +80,9 @@ def measure(asked: argparse.Namespace, files: int, size_bytes: int) -> None:
 
         began, before = time.monotonic(), network.sent_and_received_bytes("alice")
         alice.ok("put", folder / "files", "/copied/files", "--level", "local", timeout=LONGEST_SECONDS)
+        if asked.beside:
+            store_beside(alice, folder / "other")
+            return
         if asked.film:
             wait_for_copies(alice, 1, 2)
             play(homes.homes["host0"], folder / "library", asked.film)
@@ -86,6 +101,7 @@ def main() -> None:
     options.add_argument("--hosts", type=int, default=2)
     options.add_argument("--folders", nargs="+", default=["4x20000000", "100x2000000"], metavar="FILESxBYTES")
     options.add_argument("--film", type=float, default=0.0, metavar="MBIT")
+    options.add_argument("--beside", action="store_true")
     asked = options.parse_args()
     for files, size_bytes in (map(int, one.split("x")) for one in asked.folders):
         seconds = files * size_bytes * 8 / (asked.rate * 1e6)

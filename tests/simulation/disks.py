@@ -139,7 +139,10 @@ class Care:
         for other in home.street.homes.values():
             if not reaches(home, other):
                 continue
-            for missing in holdings.missing_copies(other.catalog.writer, home.domain, 0, 100)[0]:
+            writer = other.catalog.writer
+            stores = holdings.members_lacking_copies(writer).get(home.domain, [])
+            found = [one for id_ in stores for one in holdings.missing_copies(writer, home.domain, id_, 0, 100)[0]]
+            for missing in sorted(found, key=lambda one: one.number)[:100]:
                 layout = other.catalog.reader.layout(missing.store_id, missing.version_id)
                 pages, key_pages = (
                     [other.catalog.reader.page(name) for name in names] for names in (layout.pages, layout.key_pages)

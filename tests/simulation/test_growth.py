@@ -187,7 +187,7 @@ class World:
         taken = 0
         for domain in DOMAINS[1:]:
             if domain not in self.gone:
-                missing = missing_copies(self.own.writer, domain, 0, 1 << 20)[0]
+                missing = missing_copies(self.own.writer, domain, self.store, 0, 1 << 20)[0]
                 self.state(domain, gained=[one.version_id for one in missing])
                 taken += len(missing)
         return taken

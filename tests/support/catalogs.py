@@ -394,8 +394,9 @@ def copies_to_send(catalog: Catalog) -> list[tuple[bytes, bytes, str]]:
     """(store, version, member) of all that a home has to send, in the order of the members' lists."""
     return [
         (copy.store_id, copy.version_id, member)
-        for member in holdings.members_lacking_copies(catalog.writer)
-        for copy in holdings.missing_copies(catalog.writer, member, 0, 1000)[0]
+        for member, stores in holdings.members_lacking_copies(catalog.writer).items()
+        for store_id in stores
+        for copy in holdings.missing_copies(catalog.writer, member, store_id, 0, 1000)[0]
     ]
 
 

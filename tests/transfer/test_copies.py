@@ -270,6 +270,75 @@ async def test_second_copies_cross_the_uplink_before_third_ones(
     assert len(pushed) == (8 if was_away else 16)
 
 
+def other_store(world: World, strategy: int) -> bytes:
+    store = datastores.create_datastore(world.federation.catalogs["alice"].writer, b"/other", strategy, 2, {})
+    world.federation.sync()
+    return store.feed_id
+
+
+def put_for_bob(world: World, store_id: bytes, size_bytes: int) -> bytes:
+    """A new version; the id of its first chunk."""
+    chunks = [ChunkReference(os.urandom(32), size_bytes // 4) for _ in range(4)]
+    put_versions(world.federation.catalogs["alice"], store_id, 1, [ALICE, BOB], chunks=chunks)
+    world.federation.sync()
+    return chunks[0].id
+
+
+@pytest.mark.parametrize("size_bytes", [16_000_000, 20_000_000])
+async def test_a_backup_is_copied_while_films_are_on_their_way(
+    world: World, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+) -> None:
+    media, backup, maker = store_of(world), other_store(world, feed_pb2.BACKUP), world.maker()
+    films = {put_for_bob(world, media, size_bytes) for _ in range(12)}
+    film_begun, backup_sent, push = asyncio.Event(), asyncio.Event(), Node.push
+
+    async def push_films_last(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        if films.isdisjoint(request.chunk_ids):
+            backup_sent.set()
+        film_begun.set()
+        await backup_sent.wait()
+        return await push(self, node, request)
+
+    monkeypatch.setattr(Node, "push", push_films_last)
+    await maker.tick(world.federation.clock.monotonic())
+    await film_begun.wait()
+    put_for_bob(world, backup, size_bytes)
+    await asyncio.wait_for(world.rounds(maker, 1), 30)
+    assert copies_to_send(maker.catalog) == []
+
+
+@pytest.mark.parametrize("size_bytes", [16_000_000, 20_000_000])
+async def test_datastores_take_turns(world: World, monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
+    monkeypatch.setattr(sender, "ROUNDS_AT_ONCE", 1)
+    stores = store_of(world), other_store(world, feed_pb2.MEDIA)
+    firsts = [[put_for_bob(world, store_id, size_bytes) for _ in range(8)] for store_id in stores]
+    pushed, push = [], Node.push
+    monkeypatch.setattr(Node, "push", lambda *call: pushed.extend(call[2].chunk_ids) or push(*call))
+    await world.rounds(world.maker(), 1)
+    assert len(pushed) == len(set(pushed)) == 64
+    assert [[id_ for id_ in pushed[:32] if id_ in ids] for ids in firsts] == [ids[:4] for ids in firsts]
+
+
+async def test_two_imports_at_once_take_one_offer_each(world: World) -> None:
+    for store_id in [store_of(world), other_store(world, feed_pb2.MEDIA)] * 10:
+        put_for_bob(world, store_id, 20_000)
+    await world.rounds(maker := world.maker(), 1)
+    assert (world.calls, copies_to_send(maker.catalog)) == (4, [])
+
+
+async def test_a_backup_s_offer_leaves_a_film_s_part_of_the_pledge_reserved(world: World) -> None:
+    alice, world.pledge_bytes = world.federation.catalogs["alice"], 30_000_000
+    offers = []
+    for store_id in (store_of(world), other_store(world, feed_pb2.BACKUP)):
+        (version,) = put_versions(alice, store_id, 1, [ALICE, BOB])
+        offers.append(control_pb2.OfferCopyRequest(store_id=store_id, version_id=version, sealed_bytes=20_000_000))
+        offers[-1].layout_hash = alice.reader.layout(store_id, version).layout_hash
+    world.federation.sync()
+    await world.services[BOB].offer(ALICE, offers[0])
+    with pytest.raises(Full):
+        await world.services[BOB].offer(ALICE, offers[1])
+
+
 async def test_a_node_whose_port_is_closed_is_asked_once_what_has_arrived() -> None:
     dial = AsyncMock(side_effect=Unreachable("the port is closed"))
     node = control_pb2.NodeLocation(address=f"node-02@{BOB}", lane_addresses=["closed:8003"])
@@ -1221,7 +1290,7 @@ async def test_a_refused_copy_waits_once_when_its_round_breaks_off(
     maker = world.maker()
     monkeypatch.setattr(maker, "_offer", AsyncMock(side_effect=cycle([Refused("no"), Unreachable("bob is off")])))
     await world.rounds(maker, 1)
-    assert len(maker._workers[BOB, True].waiting) == 2
+    assert len(maker._workers[BOB, True, False].waiting) == 2
 
 
 async def test_a_full_host_is_not_offered_each_file_of_a_round(world: World) -> None:

@@ -123,10 +123,11 @@ async def test_a_copy_that_is_lost_before_it_was_shown_is_sent_again_at_once(wor
     """The sender has passed its place in the list."""
     await world.asks.rounds(1)
     (version,) = world.bob_states(1)
-    _, passed = holdings.missing_copies(world.alice.writer, BOB, 0, 10)
+    _, passed = holdings.missing_copies(world.alice.writer, BOB, world.store, 0, 10)
     holdings.lose(world.bob.writer, [(world.store, version)])
     world.federation.sync()
-    assert [copy.version_id for copy in holdings.missing_copies(world.alice.writer, BOB, passed, 10)[0]] == [version]
+    found, _ = holdings.missing_copies(world.alice.writer, BOB, world.store, passed, 10)
+    assert [copy.version_id for copy in found] == [version]
     assert world.holders(version) == [ALICE]
 
 

@@ -55,5 +55,5 @@ def test_a_copy_between_two_other_homes_starts_no_worker(tmp_path: Path) -> None
         alice, bob, carol = map(federation.add, ("alice", "bob", "carol"))
         put_versions(alice, share(alice, b"/media"), 1, [alice.own_domain, bob.own_domain])
         federation.sync()
-        assert holdings.members_lacking_copies(alice.writer) == [bob.own_domain]
-        assert holdings.members_lacking_copies(carol.writer) == []
+        assert list(holdings.members_lacking_copies(alice.writer)) == [bob.own_domain]
+        assert holdings.members_lacking_copies(carol.writer) == {}

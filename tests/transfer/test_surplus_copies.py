@@ -1226,7 +1226,7 @@ async def test_fewer_copies_end_the_wait_for_a_member_that_cannot_take_one(world
     put_versions(world.alice, world.store, 1, [ALICE, BOB, CAROL])
     world.ask_for(2)
     await Rebalancer(world.alice, lambda *wanted: [ALICE], refusing=lambda: {CAROL}).tick(0.0)
-    assert holdings.members_lacking_copies(world.alice.writer) == [BOB]
+    assert list(holdings.members_lacking_copies(world.alice.writer)) == [BOB]
 
 
 async def test_a_host_stays_one_until_it_knows_that_its_copies_were_released(world: World) -> None:

@@ -359,19 +359,22 @@ def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[
     return int(held), rows[0][0] if rows else 0, [row[1:] for row in rows]
 
 
-def members_lacking_copies(writer: FeedWriter) -> list[str]:
-    """The other members that lack something of this home's DataStores or their own; perhaps nothing to be sent."""
-    return writer.database.column(
-        "SELECT domain FROM members WHERE domain <> ?1 AND NOT removed"
-        " AND EXISTS (SELECT 1 FROM missing_copies m WHERE m.domain = members.domain)"  # spares an idle home the rest
-        " AND EXISTS (SELECT 1 FROM datastores d CROSS JOIN missing_copies m ON m.domain = members.domain"
-        " AND m.feed_id = d.feed_id WHERE d.owner IN (?1, members.domain))",
+def members_lacking_copies(writer: FeedWriter) -> dict[str, list[bytes]]:
+    """By other member, the DataStores, this home's or its own, of which it lacks something; perhaps nothing to send."""
+    lacking: dict[str, list[bytes]] = {}
+    for member, store_id in writer.database.rows(
+        "SELECT o.domain, d.feed_id FROM members o CROSS JOIN datastores d WHERE o.domain <> ?1 AND NOT o.removed"
+        " AND EXISTS (SELECT 1 FROM missing_copies WHERE domain = o.domain)"  # spares an idle home the rest
+        " AND d.owner IN (?1, o.domain)"
+        " AND EXISTS (SELECT 1 FROM missing_copies WHERE domain = o.domain AND feed_id = d.feed_id)",
         writer.own_domain,
-    )
+    ):
+        lacking.setdefault(member, []).append(store_id)
+    return lacking
 
 
 _TO_SEND = (
-    "SELECT m.number, v.feed_id, v.version_id FROM missing_copies m INDEXED BY missing_copies_in_order"
+    "SELECT m.number, v.feed_id, v.version_id, v.size_bytes FROM missing_copies m {}"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1"
     f" AND (v.size_bytes > ?3 OR NOT {PLACED_HERE})"
@@ -384,22 +387,25 @@ _TO_SEND = (
 def missing_copies(
     writer: FeedWriter,
     member: str,
+    store_id: bytes,
     after: int,
     limit: int,
     least_bytes: int = 0,
     most_bytes: int | None = None,
     room_bytes: float = math.inf,
 ) -> tuple[list[MissingCopy], int]:
-    """What this home has to send to a member, past a number in its list, of versions in a range of sizes; and up to
-    which number it looked.
+    """What this home has to send to a member, past a number in its list for a DataStore, of versions in a range of
+    sizes; and up to which number it looked.
 
     Of own DataStores what is whole here, and what lies at others and is not to be here or is larger than `room_bytes`;
     of what this home wrote into another member's, to the owner, who sends it on.
     """
-    ((last,),) = writer.database.rows("SELECT coalesce(max(number), 0) FROM missing_copies WHERE domain = ?", member)
+    query = "SELECT coalesce(max(number), 0) FROM missing_copies WHERE domain = ? AND feed_id = ?"
+    if (last := writer.database.value(query, member, store_id)) <= after:
+        return [], after
     rows = writer.database.rows(
-        f"{_TO_SEND} AND m.number > ?4 AND m.number <= ?5 AND v.size_bytes >= ?6 AND (?7 IS NULL OR v.size_bytes <= ?7)"
-        " ORDER BY m.number LIMIT ?8",
+        f"{_TO_SEND.format('INDEXED BY missing_copies_in_order')} AND m.feed_id = ?9 AND m.number > ?4"
+        " AND m.number <= ?5 AND v.size_bytes >= ?6 AND (?7 IS NULL OR v.size_bytes <= ?7) ORDER BY m.number LIMIT ?8",
         writer.own_domain,
         member,
         room_bytes,
@@ -408,17 +414,19 @@ def missing_copies(
         least_bytes,
         most_bytes,
         limit,
+        store_id,
     )
     found = [MissingCopy(*row) for row in rows]
-    return found, found[-1].number if len(found) == limit else max(after, last)
+    return found, found[-1].number if len(found) == limit else last
 
 
 def missing_copies_numbered(
     writer: FeedWriter, member: str, numbers: Sequence[int], room_bytes: float = math.inf
 ) -> list[MissingCopy]:
-    """Those of a member's list with these numbers that are still to be sent, in order."""
+    """Those of a member's lists with these numbers that are still to be sent, by DataStore and in order."""
     rows = writer.database.rows(
-        f"{_TO_SEND} AND m.number IN (SELECT value FROM json_each(?4)) ORDER BY m.number",
+        f"{_TO_SEND.format('NOT INDEXED')} AND m.number IN (SELECT value FROM json_each(?4))"
+        " ORDER BY m.feed_id, m.number",
         writer.own_domain,
         member,
         room_bytes,
@@ -431,7 +439,7 @@ def lost_before_copied(writer: FeedWriter, member: str, oldest: int) -> list[Mis
     """Versions that this home was to send to a member and has lost, and that no other home holds; of each DataStore
     among so many of the oldest that the member lacks."""
     rows = writer.database.rows(
-        "SELECT w.number, v.feed_id, v.version_id FROM datastores d CROSS JOIN feeds f USING (feed_id)"
+        "SELECT w.number, v.feed_id, v.version_id, v.size_bytes FROM datastores d CROSS JOIN feeds f USING (feed_id)"
         " CROSS JOIN missing_copies w ON w.number IN (SELECT number FROM missing_copies WHERE domain = ?2"
         " AND feed_id = d.feed_id ORDER BY seq LIMIT ?3) CROSS JOIN versions v ON v.feed_id = w.feed_id"
         f" AND v.version_id = w.version_id WHERE d.owner IN (?1, ?2) AND v.writer = ?1 AND NOT {STATED_HERE}"

@@ -214,6 +214,7 @@ class MissingCopy:
     number: int
     store_id: bytes
     version_id: bytes
+    size_bytes: int
 
 
 def path_text(path: bytes) -> str:

@@ -37,11 +37,17 @@ from collective.wire import control_pb2, feed_pb2
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = 4096  # versions
 SAMPLE_AT_MOST = 32  # chunks
-RESERVED_AT_MOST = 16_384  # versions: what thirty senders have on their way at once
+RESERVED_AT_MOST = 16_384  # versions: what fifteen senders have on their way at once
 LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
 PLEDGE_FULL = "pledged bytes for others and cannot take"  # in that refusal of every release; senders look for it
 LAGGING = "arrived here yet"  # in the refusals of a home that lacks the entry; senders look for it
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
+
+
+def is_backup(catalog: Catalog, store_id: bytes) -> bool:
+    """Whether a DataStore's copies are sent beside those of the others."""
+    store = catalog.reader.find_store(store_id)
+    return store is not None and store.strategy == feed_pb2.BACKUP
 
 
 @dataclass(frozen=True)
@@ -119,7 +125,8 @@ class ReplicaReceiver:
 
     def _taken_bytes(self, sender: str, store_id: bytes, offered: Sequence[control_pb2.OfferedCopy]) -> int:
         """What is hosted, or reserved for other copies than the `offered`. A reservation ends with its ticket or its
-        placement; a large one also with its sender's next large offer, since these go one at a time."""
+        placement; a large one also with its sender's next large offer, since these go one at a time: one of
+        backups, and one of other DataStores."""
         writer, now = self.catalog.writer, self.catalog.clock.monotonic()
         again, is_large = {(store_id, copy.version_id) for copy in offered}, offered[0].sealed_bytes > LARGE_BYTES
         others = self._reserved.keys() - again
@@ -129,6 +136,7 @@ class ReplicaReceiver:
         for version in others:
             one = self._reserved[version]
             is_abandoned = is_large and one.sender == sender and one.size_bytes > LARGE_BYTES
+            is_abandoned = is_abandoned and is_backup(self.catalog, version[0]) == is_backup(self.catalog, store_id)
             is_unwanted = is_tight and not holdings.is_wanted_at(writer, version, writer.own_domain)
             if is_abandoned or now >= one.until or is_unwanted:
                 taken_bytes -= self._reserved.pop(version).size_bytes

@@ -1,13 +1,13 @@
 """Sends the copies that other members are to hold: the owner's side of replication.
 
-Each member that lacks copies has a list in the catalogue, and two workers process it: one sends many small versions in
-each round of calls (offer, stream from node to node, ask for the statement), the other one large version at a time, so
-that a film on a slow line does not delay photos. Members never wait for each other. A version that is not accepted is
-offered again after a growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was
-stated.
+The catalogue lists what a member lacks of each DataStore. One worker sends many small versions in each round of calls
+(offer, stream from node to node, ask for the statement), another one large version at a time, so that a film on a slow
+line does not delay photos. Backups have two workers of their own, since programs wait for those copies. A worker's
+DataStores take turns, and members never wait for each other. A version that is not accepted is offered again after a
+growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was stated.
 
 All members share this home's uplink, so second copies go first: a worker defers what another host has or is being sent
-until it reaches the end of its list.
+until it reaches the end of its lists.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 
 from collective.catalog import Catalog, MissingCopy, holdings
 from collective.catalog.holdings import missing_copies_numbered
@@ -43,7 +43,7 @@ from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
-from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL
+from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL, is_backup
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -99,11 +99,14 @@ def _backoff(rounds_waiting: int = 0) -> Backoff:
 
 @dataclass
 class _Worker:
-    """A worker's position in a member's list, and its retries; times in monotonic seconds."""
+    """A worker's positions in a member's lists, and its retries; times in monotonic seconds."""
 
     member: str
     small: bool  # whether it sends the small versions
-    after: int = 0
+    backups: bool  # whether it sends those of backup DataStores
+    stores: Sequence[bytes] = ()  # its DataStores of which the member lacks something
+    last_store: bytes = b""  # that had a turn
+    after: dict[bytes, int] = field(default_factory=dict)  # by DataStore
     begun_at: float = 0.0
     own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
     logged_at: float = 0.0
@@ -128,7 +131,7 @@ class _Worker:
             self.waiting = sorted(
                 (now if self.has_recovered else pause.until, number) for number, pause in self.pauses.items()
             )
-            self.after, self.begun_at, self.has_recovered = 0, now, False
+            self.after, self.begun_at, self.has_recovered = {}, now, False
 
     def postpone(self, number: int, now: float) -> None:
         pause = self.pauses.setdefault(number, _backoff(len(self.pauses) // self.per_round))
@@ -158,8 +161,8 @@ class ReplicaSender:
     own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions are forwarded, not waited for
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
-    _workers: dict[tuple[str, bool], _Worker] = field(default_factory=dict)  # by member, and whether of small ones
-    _busy: TasksByKey[tuple[str, bool], None] = field(default_factory=TasksByKey)
+    _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by their first three fields
+    _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
@@ -174,9 +177,11 @@ class ReplicaSender:
         lacking = holdings.members_lacking_copies(self.catalog.writer)
         for member in self.reasons.keys() - set(lacking):
             del self.reasons[member]
-        for key in [(member, small) for member in lacking for small in (True, False)]:
-            worker = self._workers.setdefault(key, _Worker(*key))
-            if key not in self._busy and worker.silence.is_over(now, worker.member in self.present):
+        for key in product(lacking, (True, False), (True, False)):
+            worker = self._workers.get(key) or self._workers.setdefault(key, _Worker(*key))
+            worker.stores = [id_ for id_ in lacking[worker.member] if is_backup(self.catalog, id_) == worker.backups]
+            has_work = key not in self._busy and (worker.stores or worker.waiting)
+            if has_work and worker.silence.is_over(now, worker.member in self.present):
                 self._busy.start(key, partial(self._work, worker))
 
     def refusing(self) -> set[str]:
@@ -198,11 +203,11 @@ class ReplicaSender:
         await self._busy.cancel()
 
     async def _work(self, worker: _Worker) -> None:
-        """Go on in a member's list to its end."""
-        member, small = worker.member, worker.small
+        """Go on in a member's lists to their ends."""
+        member = worker.member
         try:
             if (room_bytes := self.own_room_bytes()) < worker.own_room_bytes / 2:
-                worker.after = 0  # what was passed over until it arrives here is to be forwarded instead
+                worker.after = {}  # what was passed over until it arrives here is to be forwarded instead
             worker.own_room_bytes = room_bytes
             worker.restart_if_due(self.catalog.clock.monotonic())
             if not worker.after:
@@ -210,8 +215,11 @@ class ReplicaSender:
             await self._send_list(worker, with_deferred=False)
             if worker.deferred:
                 await self._send_list(worker, with_deferred=True)
-            other = member, not small
-            if not (worker.waiting or other in self._busy or self._workers[other].waiting):
+            if not any(
+                one.waiting or (one is not worker and key in self._busy)
+                for key, one in self._workers.items()
+                if one.member == member
+            ):
                 await self._finish(member)
         except Exception as error:
             reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
@@ -270,10 +278,9 @@ class ReplicaSender:
         """None at the end of the list."""
         if worker.small:
             await self._gather(worker)
-        after = worker.after
         found = await asyncio.to_thread(self._next, worker)
         # the whole list of an absent member would be read before each attempt
-        may_defer = bool(found) and worker.after > after and worker.member not in self.reasons
+        may_defer = bool(found) and not worker.retries and worker.member not in self.reasons
         if with_deferred and not found:
             found = await asyncio.to_thread(self._next_deferred, worker)
         return asyncio.create_task(self._send_round(worker, found, may_defer)) if found else None
@@ -313,15 +320,15 @@ class ReplicaSender:
     def _next_deferred(self, worker: _Worker) -> list[MissingCopy]:
         while numbers := [worker.deferred.popleft() for _ in range(min(worker.per_round, len(worker.deferred)))]:
             if found := missing_copies_numbered(self.catalog.writer, worker.member, numbers, worker.own_room_bytes):
-                return found
+                taken = _one_round(found)
+                worker.deferred.extendleft(missing.number for missing in reversed(found[len(taken) :]))
+                return taken
         return []
 
     async def _gather(self, worker: _Worker) -> None:
-        """Wait for more small versions where the list ends with fewer than a round takes, and more are likely."""
-        waiting, _ = await asyncio.to_thread(
-            holdings.missing_copies, self.catalog.writer, worker.member, worker.after, COPIES_PER_CALL, 0, SMALL_BYTES
-        )
-        if not 0 < len(waiting) < COPIES_PER_CALL:
+        """Wait for more small versions where the lists end with fewer than a round takes, and more are likely."""
+        waiting = await asyncio.to_thread(self._peek, worker)
+        if not 0 < len(waiting) < COPIES_PER_CALL or _one_round(waiting) != waiting:
             return
         if len(waiting) >= MANY_COPIES:
             await asyncio.sleep(GATHER_SECONDS)
@@ -344,22 +351,29 @@ class ReplicaSender:
         return self._following(worker)
 
     def _following(self, worker: _Worker) -> list[MissingCopy]:
-        """The next versions of the list that wait for no retry."""
+        """Take the next round off the lists."""
         worker.retries = 0
+        taken = _one_round(self._peek(worker))
+        for missing in taken:
+            worker.last_store, worker.after[missing.store_id] = missing.store_id, missing.number
+        return taken
+
+    def _peek(self, worker: _Worker) -> list[MissingCopy]:
+        """The next versions that wait for no retry, beginning with the DataStore whose turn it is. The worker's
+        positions pass only what it does not send."""
         least, greatest = (0, SMALL_BYTES) if worker.small else (SMALL_BYTES + 1, None)
-        while True:
-            found, worker.after = holdings.missing_copies(
-                self.catalog.writer,
-                worker.member,
-                worker.after,
-                worker.per_round,
-                least,
-                greatest,
-                worker.own_room_bytes,
-            )
-            new = [missing for missing in found if missing.number not in worker.pauses]
-            if new or not found:
-                return new
+        listed = partial(holdings.missing_copies, self.catalog.writer, worker.member)
+        upcoming: list[MissingCopy] = []
+        for store_id in sorted(worker.stores, key=lambda id_: (id_ <= worker.last_store, id_)):
+            while len(upcoming) < worker.per_round:
+                after = worker.after.get(store_id, 0)
+                found, end = listed(store_id, after, worker.per_round, least, greatest, worker.own_room_bytes)
+                new = [missing for missing in found if missing.number not in worker.pauses]
+                worker.after[store_id] = new[0].number - 1 if new else end
+                upcoming += new
+                if new or not found:
+                    break
+        return upcoming[: worker.per_round]
 
     def _failed(self, member: str, reason: str, version_id: bytes = b"") -> None:
         self.reasons[member] = reason
@@ -658,6 +672,10 @@ class _Push:
         except CollectiveError:  # the node was not the cause
             self.worker.relays_until.pop(address, None)
             raise
+
+
+def _one_round(found: Iterable[MissingCopy]) -> list[MissingCopy]:
+    return next(by_size(found, lambda missing: missing.size_bytes, TOGETHER_BYTES), [])
 
 
 def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
