@@ -16,6 +16,7 @@ from collective.catalog import datastores
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.versions import list_versions
 from collective.catalog.retention import release
+from collective.catalog.retention.needed_chunks import Garbage, may_be_garbage
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.cli import trash
 from collective.core.errors import Conflict, Unreachable
@@ -40,6 +41,13 @@ class Owner:
         public = feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=self.version)])
         self.catalog.writer.append_store(self.store, public)
 
+    async def sweep_with_late_base(self, version_id: bytes) -> None:
+        """On a full disk; a mount names the base after the round has asked for them."""
+        self.deletion.unconfirmed = later_step = AsyncMock(return_value=set())
+        self.deletion.bases = lambda: {version_id} if later_step.called else set()
+        self.deletion.need_room()
+        await self.deletion.sweep()
+
 
 @pytest.fixture
 def owner(members: World) -> Owner:
@@ -54,6 +62,26 @@ async def test_a_round_that_is_asked_for_during_another_follows_at_once(owner: O
     owner.release()
     await owner.deletion.tick(owner.catalog.clock.monotonic())
     assert list(owner.disk.chunks) == [bytes(32)]
+
+
+async def test_a_file_that_grows_during_a_round_does_not_stop_it(owner: Owner) -> None:
+    """Each part of a recording is a new base in its mount's journal."""
+    (part,) = put_versions(owner.catalog, owner.store, 1, [owner.member.domain])
+    owner.disk.chunks.update(needed := dict(known_chunks(owner.catalog.reader, (owner.store, part))))
+    owner.release()
+    await owner.sweep_with_late_base(part)
+    assert owner.disk.chunks == needed
+
+
+async def test_a_round_stops_when_a_mount_begins_to_build_on_a_released_version(owner: Owner) -> None:
+    owner.release()
+    with pytest.raises(Conflict, match="may need"):
+        await owner.sweep_with_late_base(owner.version)
+    assert owner.disk.chunks
+
+
+def test_a_surplus_copy_is_no_safe_base(owner: Owner) -> None:
+    assert may_be_garbage(owner.catalog.writer, Garbage(surplus=[(owner.store, owner.version)]), {owner.version})
 
 
 async def test_no_file_is_committed_with_a_chunk_whose_deletion_broke_off(owner: Owner) -> None:

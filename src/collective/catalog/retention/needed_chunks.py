@@ -43,6 +43,8 @@ _GIVEN_UP = (
     "EXISTS (SELECT 1 FROM stated_copies s"
     " WHERE s.feed_id = v.feed_id AND s.domain = ?1 AND s.version_id = v.version_id AND NOT s.held)"
 )
+# by DataStore: no index begins with the version
+_RELEASED = "SELECT feed_id, layout FROM feeds CROSS JOIN versions USING (feed_id) WHERE version_id = ? AND released"
 
 
 class Chunks(Protocol):
@@ -127,6 +129,12 @@ def find_unneeded(
     found.lacking_lists = owners_lacking_entries(writer) | owners_of_missing_snapshots(writer, adopted)
     if search.lacking or found.lacking_lists or found.lost_lists:
         yield from search.hold_back(found)
+
+
+def may_be_garbage(writer: FeedWriter, found: Garbage, bases: Set[bytes]) -> bool:
+    """Whether `find_unneeded` might have kept more with these `bases` too: one of them is released, or surplus here."""
+    is_released = any(writer.database.has(_RELEASED, version_id) for version_id in bases)
+    return is_released or (bool(bases) and any(version_id in bases for _, version_id in found.surplus))
 
 
 def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]]) -> Iterator[None]:
@@ -218,12 +226,7 @@ class _Search:
 
     def versions(self, found: Garbage, in_step: Container[str]) -> Iterator[None]:
         for version in self.named:
-            for store_id, raw in self._writer.database.rows(
-                # by DataStore: no index begins with the version
-                "SELECT feed_id, layout FROM feeds CROSS JOIN versions USING (feed_id)"
-                " WHERE version_id = ? AND released",
-                version,
-            ):
+            for store_id, raw in self._writer.database.rows(_RELEASED, version):
                 self._keep(store_id, feed_pb2.Layout.FromString(raw))
         members = self._writer.reader.active_members()
         for rows in _portions(self._writer, "NOT released"):

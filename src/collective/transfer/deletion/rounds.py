@@ -24,7 +24,7 @@ from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
 from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
-from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
+from collective.catalog.retention.needed_chunks import Garbage, find_unneeded, may_be_garbage
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
@@ -248,7 +248,7 @@ class Deletion:
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
-            freed = await self._delete_due(before, bases, found.last_readable)
+            freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
         self.stopped_by = ""
         left = await asyncio.to_thread(unneeded.leaving, self.catalog.writer)
@@ -260,22 +260,21 @@ class Deletion:
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
         return freed
 
-    async def _delete_due(
-        self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes], last_readable: set[bytes]
-    ) -> int:
+    async def _delete_due(self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes], found: Garbage) -> int:
         freed = 0
         while True:
             now, is_full = self.catalog.clock.wall(), self.is_full()
             ids = await asyncio.to_thread(unneeded.due, self.catalog.writer, now, DELETED_AT_ONCE, is_full=is_full)
             if not ids:
                 return freed
-            if staying := last_readable.intersection(ids):
+            if staying := found.last_readable.intersection(ids):
                 await self.catalog.change(unneeded.postpone, staying)
                 continue
             async with self.guard.deleting(ids) as going:
                 bases = self.bases()
-                if bases is None or bases - bases_before:
+                if bases is None or may_be_garbage(self.catalog.writer, found, bases - bases_before):
                     raise Conflict("something changed that may need what is to be deleted", "it is looked at again")
+                bases_before = bases_before | bases
                 if epochs := chains(self.catalog.writer) ^ chains_before:
                     owners = ", ".join(sorted({owner or "the federation" for owner, *_ in epochs}))
                     raise Conflict(f"a history of {owners} began or was set back meanwhile", "it is looked at again")
