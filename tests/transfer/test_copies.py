@@ -319,6 +319,36 @@ async def test_datastores_take_turns(world: World, monkeypatch: pytest.MonkeyPat
     assert [[id_ for id_ in pushed[:32] if id_ in ids] for ids in firsts] == [ids[:4] for ids in firsts]
 
 
+async def test_third_copies_are_made_beside_a_stream_of_files(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A camera saves a picture during each round."""
+    photos, camera, maker = store_of(world, 3), other_store(world, feed_pb2.MEDIA), world.maker()
+    (photo,) = put_versions(maker.catalog, photos, 1, [ALICE, BOB, CAROL])
+    world.federation.sync()
+    holdings.hold(world.federation.catalogs["carol"].writer, photos, [photo])
+    is_copied, caught_up, push, begin = [], asyncio.Event(), Node.push, maker._begin_round
+
+    async def begin_round(worker: Any, with_deferred: bool) -> Any:
+        begun = await begin(worker, with_deferred)
+        if worker.small and (not begun or (with_deferred and not worker.deferred)):
+            caught_up.set()
+        return begun
+
+    async def push_slowly(*call: Any) -> lane_pb2.PushReply:
+        if len(is_copied) < 12 and not any(is_copied):
+            await caught_up.wait()
+            caught_up.clear()
+            world.federation.clock.advance(sender.PASS_SECONDS)
+            put_for_bob(world, camera, 20_000)
+            is_copied.append(BOB in maker.catalog.reader.holders(photos, photo))
+        return await push(*call)
+
+    monkeypatch.setattr(Node, "push", push_slowly)
+    monkeypatch.setattr(maker, "_begin_round", begin_round)
+    put_for_bob(world, camera, 20_000)
+    await world.rounds(maker, 3)
+    assert any(is_copied)
+
+
 async def test_two_imports_at_once_take_one_offer_each(world: World) -> None:
     for store_id in [store_of(world), other_store(world, feed_pb2.MEDIA)] * 10:
         put_for_bob(world, store_id, 20_000)

@@ -70,6 +70,7 @@ LOGGED_REFUSALS = 10
 REFUSING_SECONDS = 60.0  # of nothing but refused offers; then other hosts stand in for the member
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 RELAY_SECONDS = 600.0  # until a node that did not reach a member tries again itself
+PASS_SECONDS = 60.0  # then a pass ends as soon as it has caught up, though a stream of files would keep it going
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
 
@@ -256,11 +257,13 @@ class ReplicaSender:
         """Keep rounds under way until the list is at its end, or one fails. Raises: Unreachable and others."""
         rounds: list[asyncio.Task[None]] = []
         at_once = ROUNDS_AT_ONCE if worker.small else 1
+        ends_at = self.catalog.clock.monotonic() + PASS_SECONDS
         try:
             while True:
                 if len(rounds) < at_once and (begun := await self._begin_round(worker, with_deferred)):
                     rounds.append(begun)
-                elif not rounds:
+                elif not rounds or (len(rounds) < at_once and self.catalog.clock.monotonic() >= ends_at):
+                    await asyncio.gather(*rounds)
                     return
                 else:
                     await asyncio.wait(rounds, return_when=asyncio.FIRST_COMPLETED)
