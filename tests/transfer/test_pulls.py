@@ -156,3 +156,18 @@ async def test_awaiting_a_peers_head_succeeds_only_once_its_entries_are_here(tmp
         assert not await taker.await_head(alice, homes.store, 0.1)
         has_caught_up, _ = await asyncio.gather(taker.await_head(alice, homes.store, 10), taker.pull(alice))
         assert has_caught_up
+
+
+async def test_a_pull_of_all_feeds_ends_while_one_keeps_growing(tmp_path: Path) -> None:
+    homes = TwiceLost(tmp_path)
+    server, answered = EntryServer(homes.alice), []
+
+    def follow(*question: object) -> object:
+        assert len(answered) < 20
+        put(homes.alice, b"/media/%d" % len(answered))
+        answered.append(homes.alice.reader.head(homes.store).seq)
+        return server.follow(*question)
+
+    with contextlib.closing(homes.federation):
+        assert (await taker_from(SimpleNamespace(follow=follow), homes.bob).pull(homes.alice.own_domain)).complete
+        assert homes.bob.reader.head(homes.store).seq >= answered[0]

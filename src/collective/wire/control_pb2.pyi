@@ -234,6 +234,7 @@ class FollowReply(_message.Message):
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ENTRY_FIELD_NUMBER: _builtins.int
     KEEPS_NOTHING_FIELD_NUMBER: _builtins.int
+    AT_HEAD_FIELD_NUMBER: _builtins.int
     feed_id: _builtins.bytes
     caught_up: _builtins.bool
     """everything was sent"""
@@ -241,6 +242,8 @@ class FollowReply(_message.Message):
     """Entry that points to a snapshot to start from; no entries of that feed come before"""
     keeps_nothing: _builtins.bool
     """at the end: of the caller's feeds all here is on the chain as it was sent"""
+    at_head: _builtins.bool
+    """the entries reach the head that the feed had when they were asked for"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Entry, verbatim, in order"""
@@ -253,10 +256,11 @@ class FollowReply(_message.Message):
         caught_up: _builtins.bool = ...,
         snapshot_entry: _builtins.bytes = ...,
         keeps_nothing: _builtins.bool = ...,
+        at_head: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "entries", b"entries", "feed_id", b"feed_id", "keeps_nothing", b"keeps_nothing", "snapshot_entry", b"snapshot_entry"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_head", b"at_head", "caught_up", b"caught_up", "entries", b"entries", "feed_id", b"feed_id", "keeps_nothing", b"keeps_nothing", "snapshot_entry", b"snapshot_entry"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -61,6 +61,7 @@ class EntryServer:
         for feed_id in feeds:
             theirs = after.head if feed_id == after.feed_id else their_heads.get(feed_id)
             while self._may_follow(member_domain, feed_id, is_named=feed_id in their_heads):
+                head = reader.head(feed_id).position()
                 # in a thread: what is read from the disk may take a while
                 offer, entries = await asyncio.to_thread(self._beyond, feed_id, theirs, request.entries_only)
                 if offer is not None:
@@ -69,7 +70,8 @@ class EntryServer:
                 if not entries:
                     break
                 theirs = position_in(entries[-1])
-                yield control_pb2.FollowReply(feed_id=feed_id, entries=entries)
+                at_head = theirs.epoch_number == head.epoch_number and theirs.seq >= head.seq
+                yield control_pb2.FollowReply(feed_id=feed_id, entries=entries, at_head=at_head)
         returned = request.all_feeds and keeps_nothing_of(self._catalog.writer, member_domain, their_heads)
         yield control_pb2.FollowReply(caught_up=True, keeps_nothing=returned)
 
@@ -214,6 +216,8 @@ class EntryTaker:
                         return False
                     if message.entries:
                         last = position_in(message.entries[-1])
+                    if message.at_head:
+                        break
                 await self.catalog.notifier.wait_until(is_applied, timeout_seconds)
         except (CollectiveError, TimeoutError):
             return False
@@ -241,6 +245,8 @@ class EntryTaker:
                         progress = new > 0 or progress
                         if not request.all_feeds and 2 * new < len(message.entries) and self._has_last(message):
                             return PullResult(progress, complete=False)  # they come from another member, and sooner
+                        if request.all_feeds and message.at_head:
+                            left.add(message.feed_id)  # a busy feed has a new entry for each question
                         earned_seconds = sum(map(len, message.entries)) / LEAST_BYTES_PER_SECOND
                         overdue_seconds = max(0.0, overdue_seconds - earned_seconds)
                 except Conflict:
