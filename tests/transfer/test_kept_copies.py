@@ -17,6 +17,7 @@ from collective.catalog.retention.pins import pin, unpin
 from collective.catalog.retention.popular import popular_files
 from collective.chunks import page_name
 from collective.core.errors import Unreachable
+from collective.core.layout import ChunkReference
 from collective.core.tasks import end_all
 from collective.daemon.coordinator.background import periodically
 from collective.transfer.api.pins import PinService
@@ -230,4 +231,37 @@ async def test_a_smaller_pin_and_an_unpin_interrupt_a_file(tmp_path: Path, monke
     for _ in range(4):
         await kept.tick(1.0)
     assert begun == [0, 1, 0]
+    federation.close()
+
+
+@pytest.mark.parametrize("paper_fails", [False, True])
+async def test_a_new_pinned_file_and_a_large_pin_do_not_hold_up_each_other(tmp_path: Path, paper_fails: bool) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    stores, order = [], []
+    for path in (b"/films", b"/papers"):
+        stores.append(datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 1, {}).feed_id)
+        datastores.grant(alice.writer, path, [feed_pb2.READ], "bob@media.collective")
+        federation.sync()
+        pin(bob.writer, bob.reader.tree.resolve(path, alice.own_domain))
+    films, papers = stores
+    put_versions(alice, films, 4, [alice.own_domain], chunks=[ChunkReference(bytes(range(32)), 8 << 20)] * 5)
+    federation.sync()
+
+    async def fetch(version: tuple[bytes, bytes], needing: object) -> int:
+        if not order:
+            put_versions(alice, papers, 1, [alice.own_domain])
+            federation.sync()
+        order.append(version[0])
+        federation.clock.advance(600)
+        if paper_fails and version[0] == papers:
+            raise Unreachable("no answer")
+        return 0
+
+    kept = KeptCopies(bob, SimpleNamespace(fetch=fetch), AsyncMock(return_value=True))
+    kept.pins_changed.set()
+    while kept.pins_changed.is_set():
+        kept.pins_changed.clear()
+        await kept.tick(federation.clock.monotonic())
+    assert order == [films, papers, films, films, films]
     federation.close()

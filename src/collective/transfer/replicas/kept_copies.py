@@ -32,6 +32,7 @@ RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would 
 TOGETHER_FILES, TOGETHER_BYTES = 1024, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 PINS_SECONDS = 2.0  # between two looks at the pins during a download
+SEARCH_SECONDS = 60.0  # at least, between two searches for new files during a download
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
 
 
@@ -84,11 +85,19 @@ class KeptCopies:
         return [one for one in await asyncio.to_thread(pinned, self.catalog.writer) if one.store.readable]
 
     async def _download(self, lacking: Iterable[tuple[Pinned, list[tuple[bytes, int]]]], now: float) -> None:
-        """First the pin that lacks the fewest bytes: tonight's film does not wait for a library."""
+        """First the pin that lacks the fewest bytes: tonight's film does not wait for a library. Returns early when
+        the next search is due. Failures put that off, or retries at an absent home would take all the time."""
+        clock = self.catalog.clock.monotonic
+        ends_at = clock() + max(SEARCH_SECONDS, self._search_pause.until - now)
         for one, versions in sorted(lacking, key=lambda pair: sum(size for _, size in pair[1])):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
             for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
+                if (began := clock()) >= ends_at:
+                    self.pins_changed.set()
+                    return
                 await self.fetch(one.store.feed_id, part)
+                if any(version_id in self.reasons for version_id, _ in part):
+                    ends_at += SEARCH_PAUSE_FACTOR * (clock() - began)
 
     def _search(self, one: Pinned) -> list[tuple[bytes, int]]:
         """What a pin lacks. A whole one is not read again for changes in other DataStores and at other homes."""
