@@ -192,6 +192,15 @@ def test_not_all_of_many_hosts_state_each_change_at_once(federation: TestFederat
     assert stated_after(11) == [False, False, True, True]
 
 
+def test_repair_begins_with_the_datastore_that_lacks_least(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    stores = [datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 2, {}).feed_id for path in (b"/a", b"/b")]
+    large, small = sorted(stores)
+    for store_id, count in ((large, 2), (small, 1)):
+        holdings.lose(alice.writer, [(store_id, one) for one in put_versions(alice, store_id, count, [ALICE])])
+    assert [store_id for store_id, _ in holdings.versions_lost(alice.writer)] == [small, large, large]
+
+
 def test_a_running_backup_does_not_put_off_the_statements_of_other_datastores(federation: TestFederation) -> None:
     bob = federation.add("bob")
     alice, media = store_of(federation)

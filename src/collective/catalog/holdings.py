@@ -327,16 +327,19 @@ def versions_lost(
 ) -> Iterator[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders: what this home wrote, and
     in its own DataStores what the writer does not send: lost or unnamed there, or the writer is `away`.
-    `holder`: only what that member holds; "": what none holds. Not for event loops."""
+    `holder`: only what that member holds; "": what none holds. The DataStore that lacks the fewest bytes comes first:
+    documents do not wait for films. Not for event loops."""
     query = (
         "SELECT m.feed_id, m.seq, m.version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id)"
-        f" {_WHERE_WANTED} AND m.domain = ?1 AND (m.feed_id, m.seq, m.version_id) > (?4, ?5, ?6)"
+        f" {_WHERE_WANTED} AND m.domain = ?1 AND m.feed_id = ?4 AND (m.seq, m.version_id) > (?5, ?6)"
         f" AND (?3 IS NULL OR (?3 <> '') = EXISTS ({_HELD_BY_OTHERS} AND ?3 IN ('', c.domain)))"
-        f" AND EXISTS ({_COUNTS_AS_LOST}) ORDER BY 1, 2, 3 LIMIT {LOST_PER_QUERY}"
+        f" AND EXISTS ({_COUNTS_AS_LOST}) ORDER BY 2, 3 LIMIT {LOST_PER_QUERY}"
     )
-    rows = [(b"", 0, b"")]
-    while rows := writer.database.rows(query, writer.own_domain, json.dumps(sorted(away)), holder, *rows[-1]):
-        yield from ((store_id, version_id) for store_id, _, version_id in rows)
+    stores = "SELECT feed_id FROM placed_totals WHERE domain = ? ORDER BY missing_bytes, feed_id"
+    for store_id in writer.database.column(stores, writer.own_domain):
+        rows = [(store_id, 0, b"")]
+        while rows := writer.database.rows(query, writer.own_domain, json.dumps(sorted(away)), holder, *rows[-1]):
+            yield from ((store_id, version_id) for _, _, version_id in rows)
 
 
 def count_lost_by_holder(writer: FeedWriter, away: Set[str]) -> Counter[str]:
