@@ -189,7 +189,8 @@ def test_not_all_of_many_hosts_state_each_change_at_once(federation: TestFederat
 
     assert stated_after(0.5) == [False] * 4
     assert stated_after(2) == [True, True, False, False]
-    assert stated_after(11) == [False, False, True, True]
+    assert holdings.restate_holdings(hosts[2].writer, {store_id: began - 2}, away={BOB})
+    assert stated_after(11) == [False, False, False, True]
 
 
 def test_repair_begins_with_the_datastore_that_lacks_least(federation: TestFederation) -> None:

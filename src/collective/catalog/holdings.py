@@ -126,12 +126,12 @@ def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
             _state(writer, store_id, lost=versions)
 
 
-def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float]) -> bool:
+def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float], away: Set[str] = frozenset()) -> bool:
     """State anew up to which entry this home has the hosted feeds, where the last statement is behind; whether anything
     was stated.
 
     `stated_at` has the monotonic time of each DataStore's last statement, and is updated: a stream of changes is stated
-    in portions.
+    in portions. The next hosts stand in for those that are `away`.
     After an epoch of the own feed opened, or where versions were not stated by name yet, everything held is compared
     with the statements.
     """
@@ -150,7 +150,7 @@ def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float]) -> bool:
         if epoch == compared and (is_own or not is_behind):
             continue
         store = writer.reader.store(store_id)
-        if epoch == compared and now < stated_at.get(store_id, -math.inf) + _statement_interval(writer, store):
+        if epoch == compared and now < stated_at.get(store_id, -math.inf) + _statement_interval(writer, store, away):
             continue
         if epoch != compared and not is_own and lacks_snapshot(writer.reader, store_id):
             continue  # an adopter finds the copies of versions that are unknown here only by the earlier statements
@@ -165,9 +165,9 @@ def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float]) -> bool:
     return stated
 
 
-def _statement_interval(writer: FeedWriter, store: DataStore) -> float:
+def _statement_interval(writer: FeedWriter, store: DataStore, away: Set[str]) -> float:
     """Writers wait for the first hosts, as many as copies are asked for; in a backup at each fsync."""
-    hosts = writer.choose_hosts(store.feed_id, store.replicas, store.hosts)
+    hosts = writer.choose_hosts(store.feed_id, store.replicas, [one for one in store.hosts if one not in away])
     if writer.own_domain not in hosts[: max(FIRST_HOSTS, store.replicas)]:
         return FURTHER_SECONDS
     return 0.0 if store.strategy == feed_pb2.BACKUP else STATEMENT_SECONDS

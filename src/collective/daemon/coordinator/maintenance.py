@@ -119,7 +119,7 @@ class Maintenance:
                 changed = maintenance.maintain_settings(self._catalog.writer, self._catalog.clock.wall()) or changed
                 cost_seconds = 0.0 if changed else time.thread_time() - began
                 self._settings_pause.begin(now, min(SETTINGS_COST_FACTOR * cost_seconds, SETTINGS_MOST_SECONDS))
-            return holdings.restate_holdings(self._catalog.writer, self._stated_at) or changed
+            return holdings.restate_holdings(self._catalog.writer, self._stated_at, self._placement.silent) or changed
 
         reported = self._now()
         opened = False
