@@ -349,6 +349,41 @@ async def test_third_copies_are_made_beside_a_stream_of_files(world: World, monk
     assert any(is_copied)
 
 
+async def test_datastores_get_equal_shares_of_bytes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also a backup whose files are too large for its own queue."""
+    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
+    monkeypatch.setattr(sender, "BACKUP_BYTES", 2000)
+    media, backup = store_of(world), other_store(world, feed_pb2.BACKUP)
+    films = [put_for_bob(world, media, 30_000_000) for _ in range(2)]
+    for _ in range(5):
+        put_for_bob(world, backup, 4_000_000)
+    pushed, push = [], Node.push
+    monkeypatch.setattr(Node, "push", lambda *call: pushed.extend(call[2].chunk_ids) or push(*call))
+    await world.rounds(world.maker(), 1)
+    assert len(pushed) == 28
+    assert pushed.index(films[0]) <= 4
+    assert pushed.index(films[1]) == 24
+
+
+async def test_four_queues_share_three_connections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    for store_id in (store_of(world), other_store(world, feed_pb2.BACKUP)):
+        put_for_bob(world, store_id, 20_000)
+        put_for_bob(world, store_id, 20_000_000)
+    maker, line = world.maker(), asyncio.Event()
+
+    async def deliver(*_: object) -> bool:
+        return await line.wait()
+
+    monkeypatch.setattr(maker, "_deliver", delivery := AsyncMock(side_effect=deliver))
+    await maker.tick(world.federation.clock.monotonic())
+    while not all(worker.under_way for worker in maker._workers.values()):
+        await asyncio.sleep(0)
+    assert delivery.await_count == 3
+    line.set()
+    await asyncio.gather(*maker._busy.values())
+    assert delivery.await_count == 4
+
+
 async def test_two_imports_at_once_take_one_offer_each(world: World) -> None:
     for store_id in [store_of(world), other_store(world, feed_pb2.MEDIA)] * 10:
         put_for_bob(world, store_id, 20_000)

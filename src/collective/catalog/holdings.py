@@ -426,16 +426,16 @@ def missing_copies(
 def missing_copies_numbered(
     writer: FeedWriter, member: str, numbers: Sequence[int], room_bytes: float = math.inf
 ) -> list[MissingCopy]:
-    """Those of a member's lists with these numbers that are still to be sent, by DataStore and in order."""
+    """Those of a member's lists with these numbers that are still to be sent, in the order given."""
     rows = writer.database.rows(
-        f"{_TO_SEND.format('NOT INDEXED')} AND m.number IN (SELECT value FROM json_each(?4))"
-        " ORDER BY m.feed_id, m.number",
+        f"{_TO_SEND.format('NOT INDEXED')} AND m.number IN (SELECT value FROM json_each(?4))",
         writer.own_domain,
         member,
         room_bytes,
         json.dumps(list(numbers)),
     )
-    return [MissingCopy(*row) for row in rows]
+    found = {row[0]: MissingCopy(*row) for row in rows}
+    return [found.pop(number) for number in numbers if number in found]
 
 
 def lost_before_copied(writer: FeedWriter, member: str, oldest: int) -> list[MissingCopy]:

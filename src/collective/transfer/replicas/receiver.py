@@ -27,6 +27,7 @@ from collective.chunks import HASH_BYTES, compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
+from collective.core.sizes import MIB
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory
@@ -37,17 +38,12 @@ from collective.wire import control_pb2, feed_pb2
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = 4096  # versions
 SAMPLE_AT_MOST = 32  # chunks
-RESERVED_AT_MOST = 16_384  # versions: what fifteen senders have on their way at once
+RESERVED_AT_MOST = 16_384  # versions: what twenty senders have on their way at once
 LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
+BACKUP_BYTES = 128 * MIB  # a backup's version up to this size is sent beside another large one
 PLEDGE_FULL = "pledged bytes for others and cannot take"  # in that refusal of every release; senders look for it
 LAGGING = "arrived here yet"  # in the refusals of a home that lacks the entry; senders look for it
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
-
-
-def is_backup(catalog: Catalog, store_id: bytes) -> bool:
-    """Whether a DataStore's copies are sent beside those of the others."""
-    store = catalog.reader.find_store(store_id)
-    return store is not None and store.strategy == feed_pb2.BACKUP
 
 
 @dataclass(frozen=True)
@@ -125,22 +121,26 @@ class ReplicaReceiver:
 
     def _taken_bytes(self, sender: str, store_id: bytes, offered: Sequence[control_pb2.OfferedCopy]) -> int:
         """What is hosted, or reserved for other copies than the `offered`. A reservation ends with its ticket or its
-        placement; a large one also with its sender's next large offer, since these go one at a time: one of
-        backups, and one of other DataStores."""
+        placement; a large one also with its sender's next large offer, since these go one at a time in
+        each of its two queues."""
         writer, now = self.catalog.writer, self.catalog.clock.monotonic()
         again, is_large = {(store_id, copy.version_id) for copy in offered}, offered[0].sealed_bytes > LARGE_BYTES
-        others = self._reserved.keys() - again
+        others, as_backup = self._reserved.keys() - again, self._in_backup_queue(store_id, offered[0].sealed_bytes)
         taken_bytes = hosted_here(writer) + sum(self._reserved[version].size_bytes for version in others)
         # placements cost a query each, and matter only to an offer that would be refused
         is_tight = taken_bytes + sum(copy.sealed_bytes for copy in offered) > self.pledge_bytes()
         for version in others:
             one = self._reserved[version]
             is_abandoned = is_large and one.sender == sender and one.size_bytes > LARGE_BYTES
-            is_abandoned = is_abandoned and is_backup(self.catalog, version[0]) == is_backup(self.catalog, store_id)
+            is_abandoned = is_abandoned and self._in_backup_queue(version[0], one.size_bytes) == as_backup
             is_unwanted = is_tight and not holdings.is_wanted_at(writer, version, writer.own_domain)
             if is_abandoned or now >= one.until or is_unwanted:
                 taken_bytes -= self._reserved.pop(version).size_bytes
         return taken_bytes
+
+    def _in_backup_queue(self, store_id: bytes, size_bytes: int) -> bool:
+        store = self.catalog.reader.find_store(store_id)
+        return store is not None and store.strategy == feed_pb2.BACKUP and size_bytes <= BACKUP_BYTES
 
     @contextlib.contextmanager
     def _reserving(self, sender: str, sizes: Mapping[Version, int]) -> Iterator[None]:

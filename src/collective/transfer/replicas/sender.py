@@ -2,9 +2,9 @@
 
 The catalogue lists what a member lacks of each DataStore. One worker sends many small versions in each round of calls
 (offer, stream from node to node, ask for the statement), another one large version at a time, so that a film on a slow
-line does not delay photos. Backups have two workers of their own, since programs wait for those copies. A worker's
-DataStores take turns, and members never wait for each other. A version that is not accepted is offered again after a
-growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was stated.
+line does not delay photos. Two more do the same for the files of backup programs, which wait for their copies. A
+worker's DataStores take turns, and members never wait for each other. A version that is not accepted is offered again
+after a growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was stated.
 
 All members share this home's uplink, so second copies go first: a worker defers what another host has or is being sent
 until it reaches the end of its lists.
@@ -16,7 +16,7 @@ import asyncio
 import heapq
 import math
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,7 +43,7 @@ from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
-from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL, is_backup
+from collective.transfer.replicas.receiver import BACKUP_BYTES, COPIES_PER_CALL, LAGGING, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -53,6 +53,7 @@ MANY_COPIES = 64  # small ones that wait: a folder is being stored, and what fol
 GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
 STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
+ROUNDS_PER_MEMBER = 3  # of all its workers: on a thin line, more connections would outlast their tickets
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 DEFERRED_AT_MOST = 65_536  # by a worker, in 3 MB; further ones go in the order of the list
 PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each starts with two round trips, and shows as progress
@@ -104,9 +105,11 @@ class _Worker:
 
     member: str
     small: bool  # whether it sends the small versions
-    backups: bool  # whether it sends those of backup DataStores
-    stores: Sequence[bytes] = ()  # its DataStores of which the member lacks something
-    last_store: bytes = b""  # that had a turn
+    backups: bool  # whether it sends the versions of backup DataStores, up to BACKUP_BYTES
+    stores: Mapping[bytes, bool] = field(default_factory=dict)  # of which the member lacks something: is it a backup
+    turn: int = 0  # start-time fair queuing: the virtual time, in bytes …
+    next_turns: dict[bytes, int] = field(default_factory=dict)  # … and that of each DataStore's next version
+    under_way: set[int] = field(default_factory=set)  # numbers
     after: dict[bytes, int] = field(default_factory=dict)  # by DataStore
     begun_at: float = 0.0
     own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
@@ -126,6 +129,22 @@ class _Worker:
     def per_round(self) -> int:
         return COPIES_PER_CALL if self.small else 1
 
+    def lists(self) -> Iterator[tuple[bytes, int, int | None]]:
+        """Its DataStores in the order of their turns, each with the least and greatest size that it sends of them."""
+        for store_id, is_backup in sorted(self.stores.items(), key=lambda one: self.next_turns.get(one[0], 0)):
+            if not (self.small or self.backups):
+                yield store_id, (BACKUP_BYTES if is_backup else SMALL_BYTES) + 1, None
+            elif is_backup == self.backups:
+                yield (store_id, 0, SMALL_BYTES) if self.small else (store_id, SMALL_BYTES + 1, BACKUP_BYTES)
+
+    def take(self, taken: Sequence[MissingCopy]) -> None:
+        """Pass a round in the lists. A tiny version is charged as its part of a full round."""
+        least_bytes = TOGETHER_BYTES // COPIES_PER_CALL
+        for store_id, (*of_store,) in groupby(taken, key=lambda missing: missing.store_id):
+            self.turn = max(self.turn, self.next_turns.get(store_id, 0))
+            self.next_turns[store_id] = self.turn + sum(max(one.size_bytes, least_bytes) for one in of_store)
+            self.after[store_id] = of_store[-1].number
+
     def restart_if_due(self, now: float) -> None:
         """Begin the list anew. Refused versions keep their pauses, unless one was taken: the cause may be gone."""
         if now - self.begun_at >= (LAST_PAUSE_SECONDS if self.has_recovered else LIST_SECONDS):
@@ -139,11 +158,12 @@ class _Worker:
         pause.begin(now)
         heapq.heappush(self.waiting, (pause.until, number))
 
-    def take_due(self, now: float) -> list[int]:
-        """Numbers whose pause is over."""
-        due: list[int] = []
+    def take_due(self, now: float) -> dict[int, float]:
+        """Numbers whose pause is over, and since when; the oldest first."""
+        due: dict[int, float] = {}
         while self.waiting and self.waiting[0][0] <= now and len(due) < self.per_round:
-            due.append(heapq.heappop(self.waiting)[1])
+            since, number = heapq.heappop(self.waiting)
+            due[number] = since
         return due
 
 
@@ -164,6 +184,7 @@ class ReplicaSender:
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by their first three fields
     _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
+    _slots: dict[str, asyncio.Semaphore] = field(default_factory=dict)  # by member, for its rounds
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
@@ -178,12 +199,16 @@ class ReplicaSender:
         lacking = holdings.members_lacking_copies(self.catalog.writer)
         for member in self.reasons.keys() - set(lacking):
             del self.reasons[member]
-        for key in product(lacking, (True, False), (True, False)):
-            worker = self._workers.get(key) or self._workers.setdefault(key, _Worker(*key))
-            worker.stores = [id_ for id_ in lacking[worker.member] if is_backup(self.catalog, id_) == worker.backups]
-            has_work = key not in self._busy and (worker.stores or worker.waiting)
-            if has_work and worker.silence.is_over(now, worker.member in self.present):
-                self._busy.start(key, partial(self._work, worker))
+        known = self.catalog.reader.datastores() if lacking else ()
+        backups = {store.feed_id for store in known if store.strategy == feed_pb2.BACKUP}
+        for member, store_ids in lacking.items():
+            stores = {store_id: store_id in backups for store_id in store_ids}
+            for key in product([member], (True, False), (True, False)):
+                worker = self._workers.get(key) or self._workers.setdefault(key, _Worker(*key))
+                worker.stores = stores
+                is_ready = key not in self._busy and worker.silence.is_over(now, member in self.present)
+                if is_ready and (worker.waiting or any(worker.lists())):
+                    self._busy.start(key, partial(self._work, worker))
 
     def refusing(self) -> set[str]:
         """Members that take no copies. One whose database's disk is full cannot say so in its member record."""
@@ -256,10 +281,11 @@ class ReplicaSender:
     async def _send_list(self, worker: _Worker, *, with_deferred: bool) -> None:
         """Keep rounds under way until the list is at its end, or one fails. Raises: Unreachable and others."""
         rounds: list[asyncio.Task[None]] = []
-        at_once = ROUNDS_AT_ONCE if worker.small else 1
         ends_at = self.catalog.clock.monotonic() + PASS_SECONDS
         try:
             while True:
+                # another worker's round fills the gaps on the line too, and a slot stays free for a backup
+                at_once = ROUNDS_AT_ONCE if worker.small and not self._sent_by_others(worker) else 1
                 if len(rounds) < at_once and (begun := await self._begin_round(worker, with_deferred)):
                     rounds.append(begun)
                 elif not rounds or (len(rounds) < at_once and self.catalog.clock.monotonic() >= ends_at):
@@ -277,6 +303,11 @@ class ReplicaSender:
         finally:
             await end_all(rounds)
 
+    def _sent_by_others(self, worker: _Worker) -> set[int]:
+        """The numbers that the same member's other workers have under way."""
+        others = (one for one in self._workers.values() if one.member == worker.member and one is not worker)
+        return {number for one in others for number in one.under_way}
+
     async def _begin_round(self, worker: _Worker, with_deferred: bool) -> asyncio.Task[None] | None:
         """None at the end of the list."""
         if worker.small:
@@ -289,17 +320,23 @@ class ReplicaSender:
         return asyncio.create_task(self._send_round(worker, found, may_defer)) if found else None
 
     async def _send_round(self, worker: _Worker, found: Sequence[MissingCopy], may_defer: bool) -> None:
+        numbers = {missing.number for missing in found} - self._sent_by_others(worker)  # the strategy may have changed
+        found = [missing for missing in found if missing.number in numbers]
+        worker.under_way |= numbers
         try:
             copies = self._readable(worker.member, found, partial(self._postpone, worker))
             for together in _together(self._second_copies(worker, found, copies) if may_defer else copies):
-                if await self._deliver(worker, together):
-                    worker.silence.reset()
+                async with self._slots.setdefault(worker.member, asyncio.Semaphore(ROUNDS_PER_MEMBER)):
+                    if await self._deliver(worker, together):
+                        worker.silence.reset()
         except Exception:
             postponed = {number for _, number in worker.waiting}
             for missing in found:  # first, when the member answers
                 if missing.number not in postponed:
                     heapq.heappush(worker.waiting, (self.catalog.clock.monotonic(), missing.number))
             raise
+        finally:
+            worker.under_way -= numbers
 
     def _second_copies(self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]) -> Iterator[_Copy]:
         """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
@@ -325,7 +362,7 @@ class ReplicaSender:
             if found := missing_copies_numbered(self.catalog.writer, worker.member, numbers, worker.own_room_bytes):
                 taken = _one_round(found)
                 worker.deferred.extendleft(missing.number for missing in reversed(found[len(taken) :]))
-                return taken
+                return sorted(taken, key=lambda missing: missing.store_id)
         return []
 
     async def _gather(self, worker: _Worker) -> None:
@@ -344,30 +381,31 @@ class ReplicaSender:
         if worker.retries >= RETRIES_IN_A_ROW and (found := self._following(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
-            found = missing_copies_numbered(self.catalog.writer, worker.member, due, worker.own_room_bytes)
+            found = missing_copies_numbered(self.catalog.writer, worker.member, [*due], worker.own_room_bytes)
             for number in set(due) - {missing.number for missing in found}:
                 worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
                 worker.too_large.pop(number, None)
             if found:
                 worker.retries += 1
-                return found
+                taken = _one_round(found)
+                for missing in found[len(taken) :]:
+                    heapq.heappush(worker.waiting, (due[missing.number], missing.number))
+                return sorted(taken, key=lambda missing: missing.store_id)
         return self._following(worker)
 
     def _following(self, worker: _Worker) -> list[MissingCopy]:
         """Take the next round off the lists."""
         worker.retries = 0
         taken = _one_round(self._peek(worker))
-        for missing in taken:
-            worker.last_store, worker.after[missing.store_id] = missing.store_id, missing.number
+        worker.take(taken)
         return taken
 
     def _peek(self, worker: _Worker) -> list[MissingCopy]:
         """The next versions that wait for no retry, beginning with the DataStore whose turn it is. The worker's
         positions pass only what it does not send."""
-        least, greatest = (0, SMALL_BYTES) if worker.small else (SMALL_BYTES + 1, None)
         listed = partial(holdings.missing_copies, self.catalog.writer, worker.member)
         upcoming: list[MissingCopy] = []
-        for store_id in sorted(worker.stores, key=lambda id_: (id_ <= worker.last_store, id_)):
+        for store_id, least, greatest in worker.lists():
             while len(upcoming) < worker.per_round:
                 after = worker.after.get(store_id, 0)
                 found, end = listed(store_id, after, worker.per_round, least, greatest, worker.own_room_bytes)
