@@ -106,10 +106,10 @@ class _Worker:
     member: str
     small: bool  # whether it sends the small versions
     backups: bool  # whether it sends the versions of backup DataStores, up to BACKUP_BYTES
-    stores: Mapping[bytes, bool] = field(default_factory=dict)  # of which the member lacks something: is it a backup
+    stores: Mapping[bytes, bool] = field(default_factory=dict)  # DataStore with missing copies -> is a backup
     turn: int = 0  # start-time fair queuing: the virtual time, in bytes …
     next_turns: dict[bytes, int] = field(default_factory=dict)  # … and that of each DataStore's next version
-    under_way: set[int] = field(default_factory=set)  # numbers
+    under_way: set[int] = field(default_factory=set)  # numbers of the copies in its present rounds
     after: dict[bytes, int] = field(default_factory=dict)  # by DataStore
     begun_at: float = 0.0
     own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
@@ -138,7 +138,7 @@ class _Worker:
                 yield (store_id, 0, SMALL_BYTES) if self.small else (store_id, SMALL_BYTES + 1, BACKUP_BYTES)
 
     def take(self, taken: Sequence[MissingCopy]) -> None:
-        """Pass a round in the lists. A tiny version is charged as its part of a full round."""
+        """Advance the positions past a round, and charge each DataStore its bytes, with a minimum for each version."""
         least_bytes = TOGETHER_BYTES // COPIES_PER_CALL
         for store_id, (*of_store,) in groupby(taken, key=lambda missing: missing.store_id):
             self.turn = max(self.turn, self.next_turns.get(store_id, 0))
@@ -182,7 +182,7 @@ class ReplicaSender:
     own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions are forwarded, not waited for
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
-    _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by their first three fields
+    _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by (member, small, backups)
     _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
     _slots: dict[str, asyncio.Semaphore] = field(default_factory=dict)  # by member, for its rounds
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
