@@ -133,7 +133,7 @@ def decrypt_segments(
     `key`: as `derive_chunk_key` made it, or `cipher_of` it.
 
     `hashes_of_these` is the verified list's part for this run, `chunk_size_bytes` the chunk's plain size. The segments
-    before a broken one are in `out` and good; nothing of the broken one is. Raises: Corrupt, ValueError (no room).
+    before a broken one are in `out` and good; nothing of the broken one is. Raises: Corrupt, ValueError (`out` size).
     """
     source = memoryview(encrypted).cast("B")
     last = segment_count(chunk_size_bytes) - 1

@@ -90,7 +90,7 @@ class Source(Protocol):
 
     @property
     def at_hand_bytes(self) -> int:
-        """So many plain bytes, from the first on, came with the opening: one `read_short` of them sends no request."""
+        """How many leading plain bytes came with the ticket. The first `read_short` of them sends no request."""
         ...
 
     @property
@@ -105,13 +105,12 @@ class Source(Protocol):
 
     @property
     def ahead_bytes(self) -> int:
-        """So much is asked for at one time at most: on a thin line the next reader would wait for all of it."""
+        """The limit on bytes in flight: on a thin line the next reader waits behind all of them."""
         ...
 
     @property
     def first_ahead_bytes(self) -> int:
-        """So much is fetched together with the first bytes that a reader in order asks for: from a home that is far,
-        everything takes a while."""
+        """The initial read-ahead of a sequential reader, which saves round trips to a distant home."""
         ...
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
@@ -147,16 +146,16 @@ class Sources:
 
 @dataclass(frozen=True)
 class Preparation:
-    """For names that take long. What is awaited before they are asked: for a folder's names, and for a file that is
-    opened, which may raise ESTALE. `list` without attributes. And what is called when the first program opens a file,
-    and when the last has closed it."""
+    """Hooks for `Names` whose answers need slow work first, as those of a merged mount do."""
 
     folder: Callable[[int, bytes], Awaitable[None]]
-    """Takes the name that will be looked up, an empty one before a listing."""
+    """Awaited before a lookup, with the name, and before a listing, with an empty name."""
     file: Callable[[int], Awaitable[None]]
+    """Awaited before an open. May raise ESTALE."""
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
-    opened: Callable[[Node], None]
-    closed: Callable[[int], None]
+    """`Names.list` without attributes."""
+    opened: Callable[[Node], None]  # at a file's first open
+    closed: Callable[[int], None]  # at its last close
     lists_quickly: Callable[[int], bool]
     """Whether a folder can be listed without awaiting `folder`."""
 

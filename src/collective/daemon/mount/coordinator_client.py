@@ -119,8 +119,8 @@ class CoordinatorClient:
             await self._uploader.close()
 
     async def first_try(self) -> None:
-        """Return when it is connected, or could not connect: until then a mount gets no leases, and what it changes may
-        not fit to what others changed."""
+        """Wait for the first attempt to connect. Until then the mount has no leases, and its changes may conflict with
+        those of others."""
         await is_set_within(self._tried, OPEN_SECONDS)
 
     # ------------------------------------------------------------ the protocol
@@ -208,7 +208,7 @@ class CoordinatorClient:
         try:
             return await self._uploader.upload(content)
         except Full:
-            # The coordinator does not see a node's refusal: ask it for one chunk's room, so that it frees space.
+            # The coordinator does not see a node's refusal: ask it for space for one chunk, so that it frees space.
             with suppress(CollectiveError):
                 await self._begin_upload(content.store_id, content.size_bytes, MAX_ENCRYPTED_CHUNK_BYTES)
             raise
@@ -224,7 +224,7 @@ class CoordinatorClient:
     async def _begin_upload(
         self, store_id: bytes, size_bytes: int, needed_bytes: int = 0
     ) -> control_pb2.BeginUploadReply:
-        # what is in the journal was taken: it goes to the nodes as far as there is room, whatever of it they have
+        # the journal has accepted the content, so no space is demanded in advance: the nodes may have most of it
         request = control_pb2.BeginUploadRequest(store_id=store_id, size_bytes=size_bytes, needed_bytes=needed_bytes)
         return await self._ask(BEGIN_UPLOAD, request)
 
@@ -274,7 +274,7 @@ class CoordinatorClient:
         return connection
 
     async def _claim(self, connection: DataConnection, unsent: Sequence[tuple[bytes, int]]) -> None:
-        """Say what the journal has to send; the journal counts as answered for with the last portion."""
+        """Report the directories with unsent changes. The last request names the journal, which completes the claim."""
         while True:
             portion, unsent = unsent[:CLAIMED_DIRECTORIES], unsent[CLAIMED_DIRECTORIES:]
             request = lane_pb2.ClaimRequest(
@@ -331,7 +331,7 @@ class CoordinatorClient:
         await sleep_about(RENEW_SECONDS)
 
     async def _renew(self, connection: DataConnection, holder: LeaseHolder, *, first: bool = False) -> None:
-        """Another term. Raises: Unreachable when it comes too late, or the coordinator does not answer."""
+        """Extend the leases by one term. Raises: Unreachable when it is too late, or the coordinator is silent."""
         if connection.is_closed:
             raise Unreachable("the connection to this home's coordinator was lost")
         sent = self._clock.monotonic()

@@ -181,7 +181,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     if servers:
         keep_up(media.run)
     if parts.committer is not None and writer is not None:
-        # not kept up: it survives mistakes by itself, and one while it closes must not start it anew
+        # not restarted: it handles its own exceptions, and one during shutdown must not start it again
         background.append(group.create_task(parts.committer.run(writer)))
     with until_stopped() as stop:
         serving = group.create_task(
@@ -215,14 +215,14 @@ def _shown(side: ReadSide, settings: MountSettings, stack: AsyncExitStack) -> tu
 
 
 def _may_read(side: ReadSide, reference: VersionReference) -> bool:
-    """Its own files a home always may, also after it was removed from the federation."""
+    """A home may always read its own files, even after its removal from the federation."""
     is_own = any(store.feed_id == reference.store_id for store in side.reader.own_datastores())
     return is_own or side.reader.may_read_here(reference.store_id, side.fetcher.clock.wall())
 
 
 async def kept_up(work: Work, observer: Observer) -> None:
-    """Do background work that ends by cancellation. A mistake in it is reported, and it begins anew: programs keep what
-    they have open in the mount."""
+    """Run background work until it is cancelled. An unexpected exception is logged and the work restarted, so that
+    programs keep their open files."""
     while True:
         try:
             return await work()
@@ -279,7 +279,7 @@ async def _wait_for_previous_mount(home: Home, directory: Path, clock: Clock, ob
 
 
 async def _write_statistics(parts: _Parts, record: Path) -> None:
-    """Keep what the mount did beside its pid, for `status` and the curious."""
+    """Keep the mount's statistics up to date in its record, which `status` reads."""
     written: dict[str, object] = {}
     unchanged_looks, held = 0, (0, BOUND_SECONDS)
     while True:
@@ -341,7 +341,7 @@ async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator
                 connection = await dial_own_coordinator(side)
             reported = list(islice(read, VERSIONS_PER_CALL))
             request = lane_pb2.EventsRequest(after=counter, read_versions=reported)
-            read.clear()  # a file of which the coordinator does not hear is read again
+            read.clear()  # a lost report is harmless: a popular file is read again
             await EVENTS.ask(connection, request, EVENT_TIMEOUT_SECONDS)
         except CollectiveError:
             if connection is not None:

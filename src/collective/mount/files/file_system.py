@@ -87,7 +87,7 @@ class FileSystem:
         return self._note_cached(self._files.as_read(node))
 
     def stored_bytes(self, node: Node) -> int:
-        """What a file takes: its size without holes, but for those whose room is reserved."""
+        """The space that a file occupies: its size, less the holes that fallocate(2) has not reserved."""
         holes = node.hole_bytes and max(0, node.hole_bytes - self._files.reserved_bytes(node.ino))
         return max(0, node.size_bytes - holes)
 
@@ -163,9 +163,9 @@ class FileSystem:
         self._keep_removed(removed)
 
     def _may_be_used_elsewhere(self, parent_ino: int, name: bytes) -> bool:
-        """Whether a log is removed by who has just read its database and takes himself for the last, since he sees no
-        locks of other mounts. Its contents stay there, so that it is empty here, but for the shared memory, of which
-        each mount has its own. SQLite ignores the refusal."""
+        """Whether SQLite is about to remove a log that a program at another mount may still write. It sees no locks of
+        other mounts, so it takes itself for the database's last user. Such a log is empty here, since its content stays
+        at the writing mount; only `-shm` has content at each mount. SQLite ignores the refusal."""
         try:
             log = self._view.lookup(parent_ino, name)
             database = self._view.lookup(parent_ino, name.rpartition(b"-")[0])
@@ -304,7 +304,7 @@ class FileSystem:
         return await self._open(ino, flags, found, by_root=by_root, thread=thread)
 
     async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:
-        """As `open`, of an inode that has its name still; `found` if it was looked up for that."""
+        """As `open`, once the inode's name is verified. `found` is the node, if that check looked it up."""
         node = self._changing().writable(ino) if flags & CHANGING_FLAGS else found or self._view.get(ino)
         empties = flags & os.O_TRUNC and not node.is_directory
         # until its handle counts as a writer, an emptied file would be sent as a version of its own
@@ -345,10 +345,9 @@ class FileSystem:
         return node
 
     async def check_name(self, ino: int, flags: int, thread: int, *, holds_inode: bool = False) -> Node | None:
-        """The kernel names an inode alone. If the name it knows that by stands for another one since (another mount or
-        home renamed it a moment ago), it has to look again, else one file is taken for the other. The node, if the name
-        had to be looked up. `flags` are those of open(2). `holds_inode`: the kernel has locked the inode for this
-        request, as for truncate(2).
+        """Verify that the names which the kernel has cached for an inode still refer to it. After a rename at another
+        mount or home, the program would get the wrong file. Returns the node, if a name had to be looked up. `flags`
+        are those of open(2). `holds_inode`: the kernel has locked the inode for this request, as for truncate(2).
 
         Raises: OSError (ESTALE), upon which Linux walks the whole path anew. Source: path-lookup.rst, LOOKUP_REVAL.
         """
@@ -400,8 +399,8 @@ class FileSystem:
     async def write(
         self, number: int, offset: int, data: bytes, *, by_root: bool | None = None, appends: bool | None = None
     ) -> None:
-        """In the journal when this returns. `by_root` None: who writes is not known, and who opened the file counts.
-        Raises: OSError, CollectiveError."""
+        """The data is in the journal when this returns. `by_root` None: the writing user is unknown, and the user that
+        opened the file counts. Raises: OSError, CollectiveError."""
         handle = self._files.handles[number]
         opened = handle.opened
         opened.note_open_finished(number)
@@ -425,7 +424,7 @@ class FileSystem:
 
 
 def _without_set_ids(node: Node, asked: AttributeChange, *, by_root: bool) -> AttributeChange:
-    """The change, which also takes set-user-id and set-group-id bits from a file that gets another content or owner.
+    """The change, extended to clear set-user-id and set-group-id bits when the file's content or owner changes.
 
     Root may change the content and leave them. Where the group cannot execute its bit has another meaning, and root
     leaves it. With libfuse 3.17 and later the kernel leaves all of this to the file system, before that O_TRUNC alone.

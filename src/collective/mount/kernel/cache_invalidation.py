@@ -18,23 +18,23 @@ from collective.mount.library_interface import Names
 
 CHANGE_POLL_SECONDS = 0.5
 REST_SECONDS = 0.05  # between two comparisons at least …
-REST_SHARE = 3.0  # … and this many times as long as the last one took: a mount that changes much itself, moves it often
+REST_SHARE = 3.0  # … and this multiple of the last one's duration: a writing mount moves the change counter constantly
 REST_PER_OPEN_FILE_SECONDS = 0.001  # 25 times what its comparison takes
 COMPARISONS_PER_TURN = 8  # between two turns of the event loop: about 0.3 ms, which a program's request waits at most
 COMPARISONS_PER_BATCH = 256  # between two calls of a thread for what was found
 BATCH_SECONDS = 1.0  # one that takes longer waits for a silent home, or for a lock of the program that waits for it
 
 THREADS = ThreadPoolExecutor(2 * REQUESTS, "kernel-notes")
-"""A note waits while a program's request holds the folder or the page. What answers that request may need a thread too,
-so notes have their own. They start on demand: each request that waits for a silent home can block one."""
+"""An invalidation blocks while a request holds the folder or the page. That request may need a thread too, so
+invalidations have their own pool. It grows on demand: each request that waits for a silent home can block a thread."""
 
 
 @dataclass
 class Invalidator:
-    """`note` makes the kernel forget one thing; it is called in a thread because it may wait for the kernel.
+    """`note` sends one invalidation; it is called in a thread because it may block.
 
-    Nothing that goes wrong here ends the mount: what the kernel has cached runs out by itself. A note that waits
-    holds up others for BATCH_SECONDS. A cancelled call leaves its notes on the way, and `stop` waits for those.
+    No failure here ends the mount: the kernel's cache entries expire anyway. A blocked invalidation delays others by
+    BATCH_SECONDS. Those of a cancelled call are still sent, and `stop` waits for them.
     """
 
     kernel_cache: KernelCache
@@ -46,7 +46,7 @@ class Invalidator:
     _sending: Tasks = field(default_factory=Tasks)
 
     async def stop(self) -> None:
-        """No note is on its way when this returns."""
+        """No invalidation is in flight when this returns."""
         await self._sending.cancel()
 
     async def follow_changes(self, names: Names, changes: AsyncIterator[object] | None) -> None:
@@ -142,7 +142,7 @@ class Invalidator:
         began, unsent = loop.time(), iter(batch)
         threads: list[asyncio.Future[None]] = []
         try:
-            while length_hint(unsent) and len(threads) < len(batch):  # a further thread passes a note that waits
+            while length_hint(unsent) and len(threads) < len(batch):  # a further thread passes a blocked one
                 threads.append(loop.run_in_executor(THREADS, send))
                 await asyncio.wait(threads[-1:], timeout=BATCH_SECONDS)
         finally:

@@ -256,8 +256,7 @@ class Operations(pyfuse3.Operations):
 
     @staticmethod
     def _given(asked: int, shown: int | None) -> int | None:
-        """An owner to store; where the mount shows one owner for all, only that one may be asked for, and changes
-        nothing."""
+        """The id that a chown stores. A mount with a fixed owner accepts only that id, and stores nothing."""
         if shown is None:
             return asked
         if asked != shown:
@@ -382,7 +381,7 @@ class Operations(pyfuse3.Operations):
         self._files.release(fh)
 
     def _entry(self, parent: int, name: bytes, node: Node) -> pyfuse3.EntryAttributes:
-        """What was made under a name; the kernel keeps the name only if it is true at this moment."""
+        """The reply for a new name. The kernel may cache the name only if it still refers to this inode."""
         found = self._attributes(node)
         if self._files.standing(self._ino(parent), name, node.ino) is None:
             found.entry_timeout = 0

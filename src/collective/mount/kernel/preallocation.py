@@ -1,4 +1,4 @@
-"""Answers the kernel's requests to reserve room for a file (fallocate), for which pyfuse3 3.5 has no handler."""
+"""Answers the kernel's requests to reserve space for a file (fallocate), for which pyfuse3 3.5 has no handler."""
 
 from __future__ import annotations
 

@@ -28,8 +28,8 @@ from collective.core.tasks import Tasks
 
 STRAIGHT_REQUESTS = 16  # taken in a row before others get the event loop
 NEXT_REQUEST_SECONDS = 0.0001  # the event loop stands still for no longer at a time
-MOST_IN_VAIN = 3  # in a row; where there is no processor to spare, the program cannot run while the worker polls …
-ASLEEP_AFTER_THAT = 8  # … so for so many requests it is not tried
+MOST_IN_VAIN = 3  # empty polls in a row: without a spare processor, the program cannot run while the worker polls
+ASLEEP_AFTER_THAT = 8  # requests after which the worker does not poll then
 
 
 class Nursery(Tasks):

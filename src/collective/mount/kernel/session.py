@@ -1,8 +1,8 @@
 """The session with the kernel: mounts, serves until unmounted, cleans up.
 
-Theory: pyfuse3 reads requests from /dev/fuse in tasks of this event loop and calls a handler each. Notes to the
-kernel ("forget this inode") can wait for pages that this process has yet to deliver: they are sent from a thread of
-their own. pyfuse3 keeps one session per process.
+Theory: pyfuse3 reads requests from /dev/fuse in tasks of this event loop and calls a handler for each. Cache
+invalidations can block on pages that this process has yet to deliver, so other threads send them. pyfuse3 keeps one
+session per process.
 
     state       begins with                           ends with
     mounted     the mount call                        requests are answered from now on
@@ -116,8 +116,7 @@ async def run_mount(
 
 
 class _Refusals(logging.Handler):
-    """Answers that the kernel refused, in the mount's log: programs get "Input/output error" for them. pyfuse3 alone
-    hears of it."""
+    """Copies pyfuse3's reports of replies that the kernel refused into the mount's log; programs get EIO for them."""
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(logging.ERROR)
@@ -125,7 +124,7 @@ class _Refusals(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         reason = record.getMessage()
-        if not reason.endswith(os.strerror(errno.ENOENT)):  # who asked was killed meanwhile
+        if not reason.endswith(os.strerror(errno.ENOENT)):  # the caller was killed meanwhile
             self._observer.warning("mount.answer_refused", reason=reason)
 
 
@@ -180,7 +179,7 @@ async def _serving(
         yield serving
     finally:
         keeper.cancel()
-        await reader.shut()  # first: a note to the kernel may wait for a read, and that for a home that is away
+        await reader.shut()  # first: an invalidation may wait for a read from an unreachable home
         with contextlib.suppress(asyncio.CancelledError):
             await keeper  # while requests are still answered
         await files.stop()
@@ -192,7 +191,7 @@ async def _serving(
 
 
 def _note(root_ino: int, observer: Observer, stale: Invalidation) -> None:
-    """Have the kernel forget. In a thread: may wait for requests that the event loop answers."""
+    """Send one invalidation. Call it in a thread: it may block on requests that the event loop answers."""
     ino = KERNEL_ROOT_INO if stale.ino == root_ino else stale.ino
     try:
         if stale.name is None:

@@ -5,9 +5,9 @@ buffers are reused instead of freed). Its size is the block's, rounded up to a p
 2 MiB each. A segment is *absent*, *pending* (a fetch is filling it) or *valid*; sets of segments are bit masks. A task
 that uses a slot across an `await` pins it; a pinned slot is never reused.
 
-    who needs a slot       may take one that is
-    a reader who waits     unpinned: passed ones first, then the least recently used, then unread prefetch
-    read-ahead             the same, but never prefetched bytes that their reader has not come to yet
+    a slot for             evicts one that is
+    a waiting read         unpinned: passed ones first, then the least recently used, then unread prefetch
+    read-ahead             the same, but never unread prefetch
 
 Pure: no event loop, no clock; `now` is an argument.
 """
@@ -35,8 +35,8 @@ def segment_mask(first: int, count: int) -> int:
 class Slot:
     """One block's plain bytes. `valid` and `pending` are masks of segments.
 
-    `unread_since` is when a prefetch put bytes here, or a sequential reader that is not through with them was here last
-    (None: no reader is expected); `passed` says a sequential reader is beyond it.
+    `unread_since` is when read-ahead filled the slot, or a sequential reader last read a part of it; None: no reader is
+    expected. `passed`: a sequential reader has read beyond it.
     """
 
     key: BlockKey
@@ -54,7 +54,7 @@ class Slot:
         return self.view[first * SEGMENT_BYTES : min(self.size_bytes, (first + count) * SEGMENT_BYTES)]
 
     def take(self, beginning: memoryview) -> None:
-        """Whole segments from the first on, which were fetched before; unless some are here, or on their way."""
+        """Copy in the prefetched first segments, unless any of them is valid or pending."""
         mask = segment_mask(0, -(-len(beginning) // SEGMENT_BYTES))
         if self.absent(mask) == mask:
             self.view[: len(beginning)] = beginning
@@ -87,7 +87,7 @@ class SlotCache:
         return slot
 
     def obtain(self, key: BlockKey, size_bytes: int, now: float, *, ahead: bool) -> Slot | None:
-        """The slot of this block of `size_bytes`, made when there is none; None when no room can be made now.
+        """The slot of this block of `size_bytes`, allocated if need be; None when no slot can be evicted now.
 
         `ahead` asks as read-ahead (see the table above).
         """
@@ -102,7 +102,7 @@ class SlotCache:
         return slot
 
     def peek(self, key: BlockKey) -> Slot | None:
-        """The slot of this block, without using it."""
+        """The slot of this block, without changing the eviction order."""
         return self._slots.get(key)
 
     def drop_passed(self, key: BlockKey) -> None:

@@ -31,15 +31,15 @@ PLAYED_BYTES = 16 * MIB  # a smaller file is no film
 
 
 def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
-    """What makes two contents the same bytes."""
+    """Contents with the same key have the same bytes."""
     return (reference.store_id, reference.version_id)
 
 
 @dataclass(eq=False, slots=True)
 class Content:
     """`users` are open handles and prefetches. `opening` is the task that opens `source`, while it runs.
-    `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read last; 0:
-    unknown. What copies want counts in `copy_fetches`, not in `fetches`: a player does not wait behind it."""
+    `last_quarter` is the offset at which a player triggers the prefetch of the next film, once. `thread` opened the
+    handle that was read last; 0: unknown. Copying programs queue in `copy_fetches`, so players do not wait for them."""
 
     reference: VersionReference
     readahead: ReadAhead
@@ -51,8 +51,8 @@ class Content:
     source: Source | None = None
     opening: asyncio.Task[CollectiveError | None] | None = None
     block_bytes: int = RUN_BYTES
-    away_since: float = 0.0  # since when no holder could be reached, in monotonic seconds …
-    failed_at: float = float("-inf")  # … and when that was last so
+    away_since: float = 0.0  # when the holders became unreachable, in monotonic seconds
+    failed_at: float = float("-inf")  # when a read last found them unreachable
     key: Hashable = field(init=False)
     size_bytes: int = field(init=False)
     _program: tuple[int, str] = (0, "")  # the thread whose name was looked up, and that name
@@ -61,7 +61,7 @@ class Content:
         self.key, self.size_bytes = content_key(self.reference), self.reference.size_bytes
 
     def use(self, source: Source) -> None:
-        """From now on its bytes come from this source."""
+        """Read the content from this source."""
         self.source = source
         self.readahead.begin_with(source.first_ahead_bytes)
         if source.layout.chunk_size_bytes % RUN_BYTES:
@@ -87,7 +87,7 @@ class Content:
         }
 
     def note_reader(self, stream: Stream) -> None:
-        """`thread` just read in this stream."""
+        """Classify the stream as a copy or a player, by the name of the program that `thread` belongs to."""
         if self._program[0] != self.thread:
             self._program = self.thread, program_name(self.thread)
         if self._program[1] not in COPY_PROGRAMS:

@@ -96,7 +96,7 @@ class Fetches:
             self._deferred[content] = None
 
     def _begin_ahead(self, content: Content, source: Source, slow: _Slow, *, is_copy: bool) -> bool:
-        """The same for its copies, or for its other readers. Whether all that they want was begun."""
+        """Start read-ahead for the content's streams with this `is_copy`. Returns whether all of it has started."""
         now = self._now()
         step = step_of(source)
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
@@ -263,7 +263,7 @@ class Fetches:
             self._resume_read_ahead(content, failed=error is not None)
 
     def _resume_read_ahead(self, just_fetched: Content, *, failed: bool) -> None:
-        """A place became free: the others first, so that one reader does not take all of them."""
+        """A fetch has ended: resume deferred read-ahead, of other contents first, so that no reader starves."""
         if failed:
             self._deferred.pop(just_fetched, None)  # until its reader asks again
         counted: dict[str | None, _Slow] = {}  # to count for each of 400 waiting readers would take half a minute
@@ -275,7 +275,7 @@ class Fetches:
 
 
 def step_of(source: Source) -> int:
-    """What is fetched at a time for a reader in order: a run, or, where the line carries less, a part of one."""
+    """The size of one fetch for a sequential reader: a run, or a part of one on a thin line."""
     if (ahead_bytes := source.ahead_bytes) >= RUNS_UNDER_WAY * RUN_BYTES:
         return RUN_BYTES
     return max(LEAST_STEP_BYTES, 1 << (ahead_bytes // STEPS_UNDER_WAY).bit_length() - 1)

@@ -39,7 +39,7 @@ class FetchQueue:
         self.size_bytes -= self._sizes.pop(done)
 
     def must_end(self, most_bytes: int) -> Done | None:
-        """The fetch that has to end before at most so many bytes are left; None: there are no more now."""
+        """The fetch after whose end at most `most_bytes` remain queued; None: the queue is that short already."""
         if self.size_bytes > most_bytes:
             for done, size_bytes in reversed(self._sizes.items()):
                 if (most_bytes := most_bytes - size_bytes) < 0:
@@ -57,8 +57,8 @@ class FetchQueue:
 
 @dataclass(slots=True)
 class RemoteQueue:
-    """The fetches from one distant home; the last one for a film began at `played_at`. `deadlines`: of those who
-    wait for them."""
+    """The fetches from one distant home; the last one for a film began at `played_at`. `deadlines` are the timeouts of
+    the reads that wait for them."""
 
     films: FetchQueue = field(default_factory=FetchQueue)
     copies: FetchQueue = field(default_factory=FetchQueue)

@@ -49,24 +49,20 @@ class Span:
 
 @dataclass(eq=False, slots=True)
 class Stream:
-    """One reader, which began at `began`: bytes below `frontier` were asked for, below `scheduled` fetching has begun.
-    Once a run was read `window` bytes beyond the frontier may be fetched, until then what lies before `first_end`.
-    `waiting` requests of it wait for a home that is away. `is_copy`: only copying programs read here lately; another
-    one did at `played_at`. `skipped`: by so much its window is smaller, for gaps that no reads have made up for.
-    `is_left`: since its last read a scan closed the file, or another stream began."""
+    """One sequential reader. Offsets and sizes are in bytes, times in monotonic seconds."""
 
-    frontier: int
-    scheduled: int
-    proven: int = 0
-    skipped: int = 0
-    window: int = 0
-    first_end: int = 0
+    frontier: int  # the end of its furthest read
+    scheduled: int  # the end of what was fetched or is in flight
+    proven: int = 0  # what it has read without a gap
+    skipped: int = 0  # gaps that later reads have not made up for; they shrink the window
+    window: int = 0  # read-ahead beyond the frontier, once it has read a whole run
+    first_end: int = 0  # where read-ahead ends until then
     began: float = 0.0
-    seen: float = 0.0
-    waiting: int = 0
-    is_copy: bool = False
-    is_left: bool = False
-    played_at: float = float("-inf")
+    seen: float = 0.0  # its last read
+    waiting: int = 0  # requests that wait for an unreachable home
+    is_copy: bool = False  # only copying programs have read it recently
+    is_left: bool = False  # since its last read a scan closed the file, or another stream began
+    played_at: float = float("-inf")  # the last read by a program that does not copy
 
 
 class ReadAhead:
@@ -79,7 +75,7 @@ class ReadAhead:
         self.streams: list[Stream] = []
 
     def observe(self, offset: int, length: int, now: float) -> Stream:
-        """Take notice of a read request; the stream it belongs to."""
+        """Record a read request, and return the stream that it belongs to."""
         end = offset + length
         stream = self._nearest(offset, end) or self._begin(offset, end, now)
         # also behind the frontier: the sound of a badly interleaved film leaves gaps that its pictures fill
@@ -96,7 +92,7 @@ class ReadAhead:
         return stream
 
     def begin_with(self, first_bytes: int) -> None:
-        """Fetch so much at once for those who will probably read on."""
+        """Set the initial window of streams that are likely to continue."""
         self._first_bytes = min(first_bytes, self._maximum_bytes)
         for stream in self.streams:
             self._expect_more(stream, stream.frontier - stream.proven)
@@ -120,7 +116,7 @@ class ReadAhead:
             stream.first_end = start + self._first_bytes
 
     def _reads_on(self, offset: int) -> bool:
-        """Whether who begins there will read on: at the beginning, in the index at the end, a player that jumps."""
+        """Whether a new stream is likely to continue: at the start, in the index at the end, after a player's seek."""
         is_edge = not offset or offset >= self._size_bytes - INDEX_BYTES
         return is_edge or self.proven_bytes >= RUN_BYTES
 
@@ -130,8 +126,8 @@ class ReadAhead:
         return any(stream.scheduled < self._limit(stream) for stream in self.streams)
 
     def take(self, now: float, step_bytes: int = RUN_BYTES, *, is_copy: bool = False) -> Span | None:
-        """The next bytes to fetch ahead, up to an edge of steps, the most recent reader first among the copies, or
-        among the others; None when there is nothing to do."""
+        """The next span to fetch, up to a multiple of `step_bytes`, for the most recent stream with this `is_copy`;
+        None when no such stream needs more."""
         since = max((now - IDLE_SECONDS, *(stream.began for stream in self.streams)))
         for stream in sorted(self.streams, key=lambda stream: -stream.seen):
             if stream.seen >= since and stream.is_copy == is_copy and (span := self._next(stream, step_bytes)):
@@ -159,14 +155,14 @@ class ReadAhead:
         return any(stream.window and not stream.is_left and stream.frontier < offset for stream in self.streams)
 
     def expected(self, offset: int) -> float | None:
-        """When a reader in order was last seen that goes on at `offset`; None: no reader is expected there."""
+        """The last read of a sequential stream that has reached `offset`; None: there is no such stream."""
         return max(
             (stream.seen for stream in self.streams if stream.window and stream.frontier >= offset), default=None
         )
 
     def demand(self, stream: Stream, start: int, end: int, step_bytes: int = RUN_BYTES) -> Span:
-        """What to fetch when `start` to `end` is missing: its segments, or, for a proven reader, whole steps. Of a
-        distant film's beginning up to where a request of the kernel ends the next time, when that part is cached."""
+        """What to fetch on a cache miss: the missing segments, or whole steps for a proven reader. At the start of a
+        distant film the span ends on the boundary of a kernel request, so that a later open finds it cached whole."""
         step = step_bytes if stream.window >= RUN_BYTES else SEGMENT_BYTES
         last_step = REQUEST_BYTES if stream.first_end and step == SEGMENT_BYTES else step
         return Span(start // step * step, min(self._size_bytes, -(-end // last_step) * last_step), stream.is_copy)

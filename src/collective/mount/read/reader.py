@@ -39,7 +39,7 @@ EDGE_BYTES = 4 * MIB  # no chunk but the last is shorter
 
 
 class ContentReader:
-    """Reads contents through the cache. An async context manager: leaving it breaks off all fetches."""
+    """Reads contents through the cache. An async context manager: leaving it cancels all fetches."""
 
     def __init__(self, sources: Sources, settings: MountSettings, observer: Observer) -> None:
         self.sources = sources
@@ -53,7 +53,7 @@ class ContentReader:
         self._shares = Shares(settings.cache_size_bytes, settings.read_ahead_bytes)
         self._tasks = Tasks()
         self._short = ShortReadCache(settings.cache_size_bytes)
-        self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
+        self._beginning_bytes = MOST_SHORT_BYTES  # how much of each file is prefetched
         self._played_at = float("-inf")  # when a large file was last read in order
         self._fetches = Fetches(self._cache, settings, observer, self._tasks)
         self._retries = Retries(settings.away_seconds, observer, self._fetches.shut)
@@ -67,7 +67,7 @@ class ContentReader:
 
     @property
     def is_fetching(self) -> bool:
-        """Whether bytes are on their way."""
+        """Whether any fetch is in flight."""
         return self._fetches.count > 0
 
     @property
@@ -76,24 +76,24 @@ class ContentReader:
         return self._now() - self._played_at < ACTIVE_SECONDS
 
     def allow_waiting(self, requests: int) -> None:
-        """The kernel has up to so many requests of its read-ahead under way in the mount: up to two thirds may wait
-        for homes that are away, and the others are left for files that can be read."""
+        """`requests` is the kernel's limit on background requests. Two thirds of them may wait for unreachable homes;
+        the rest stay free for files that can be read."""
         self._retries.most_waiting = min(requests * 2 // 3, MOST_RETRIED)
 
     async def shut(self) -> None:
-        """Break off all fetches (their readers get EIO). May be repeated."""
+        """Cancel all fetches; their readers get EIO. Idempotent."""
         self._fetches.shut.set()
         await asyncio.sleep(0)  # a task cancelled before its first step would settle nothing
         await self._tasks.cancel()
 
     def open(self, reference: VersionReference) -> Content:
-        """One more reader of this content; no call is made yet."""
+        """Register a reader of this content. No holder is called yet."""
         self.sources.note_opened(reference.store_id, reference.version_id)
         return self._contents.acquire(reference)
 
     def check_right(self, reference: VersionReference, valid_seconds: float = RIGHT_SECONDS) -> None:
-        """Raises: Refused when this home may not read the DataStore any more, whatever is cached of it. What was seen
-        `valid_seconds` ago counts."""
+        """Raises: Refused when this home has lost READ on the DataStore, even for cached bytes. A successful check
+        stays valid for `valid_seconds`."""
         now = self._now()
         if now - self._allowed.get(reference.store_id, float("-inf")) > valid_seconds:
             if not self.sources.may_read(reference):
@@ -101,7 +101,7 @@ class ContentReader:
             self._allowed[reference.store_id] = now
 
     def prepare(self, content: Content) -> None:
-        """Ask where the content's bytes are, and for the first of them, since it will be read in a moment."""
+        """Start fetching the ticket and the first bytes of a content that a program has just opened."""
         if content.source is not None or self._fetches.shut.is_set():
             return
         if self._short.find(content, 0, content.size_bytes):  # prefetched whole, and its source forgotten since
@@ -112,7 +112,7 @@ class ContentReader:
             content.opening = self._tasks.start(self._open(content))
 
     def fetch_beginning(self, reference: VersionReference) -> None:
-        """Fetch the first bytes, since the content will probably be opened soon. Its readers get the errors."""
+        """Prefetch the first bytes of a content that a program will probably open. Errors are left to the read."""
         content = self._contents.find(content_key(reference))
         if content is None or content.source is None:
             self._prefetch(reference, self._read_beginning)
@@ -133,7 +133,7 @@ class ContentReader:
         async def run(content: Content) -> None:
             try:
                 await fetch(content, self._open_at_once(content) or await self._source(content))
-            except CollectiveError:  # who opens it gets the error
+            except CollectiveError:  # a later read repeats the fetch and reports the error
                 pass
             except Exception as failure:  # no request waits for a prefetch: no reason to end the mount
                 unexpected(self._observer, "fetching a beginning", failure)
@@ -148,8 +148,8 @@ class ContentReader:
             await arriving
 
     def was_read_whole(self, node: Node) -> bool:
-        """Whether a program read this file in order lately. The kernel's requests overtake each other, so most of it
-        will do."""
+        """Whether a program recently read this file sequentially. Three quarters suffice, since the kernel's requests
+        arrive out of order."""
         content = self._contents.find((node.store_id, node.version_id))
         return content is not None and content.readahead.proven_bytes >= content.size_bytes * 3 // 4
 
@@ -161,8 +161,7 @@ class ContentReader:
         return any(stream.is_copy for stream in content.readahead.streams)
 
     def read_ahead(self, reference: VersionReference, size_bytes: int) -> None:
-        """Fetch so many of the first bytes, since a program will probably read them; not while a film plays, which
-        needs the line more. May be repeated."""
+        """Prefetch the first `size_bytes` of a content, unless a film is playing and needs the line. Idempotent."""
 
         async def fetch(content: Content, source: Source) -> None:
             await self._short.beginning_fetched(content)
@@ -183,8 +182,8 @@ class ContentReader:
         return True
 
     def fetch_edge(self, reference: VersionReference) -> None:
-        """A player will begin to read this content in some minutes: have the disk cache hold its beginning. Memory does
-        not keep so much for so long."""
+        """Prefetch the start of the film that a player will open in some minutes. It goes to the disk cache, if there
+        is one: the memory cache would evict it before then."""
         if self._settings.cache_folder is None:
             self.fetch_beginning(reference)
         else:
@@ -195,7 +194,7 @@ class ContentReader:
         return self._short.fetch_beginning(content, source, min(content.size_bytes, self._beginning_bytes))
 
     def close(self, content: Content) -> None:
-        """One reader less; what is known of the content stays for a while. Only a player is expected back."""
+        """Unregister a reader. The content's state is kept for a while; its read-ahead only if a player read it."""
         if read_bytes := content.readahead.proven_bytes:  # programs that look through a folder do the same with each
             self._beginning_bytes = MOST_SHORT_BYTES if read_bytes > SEGMENT_BYTES else SEGMENT_BYTES
         self._contents.release(content)
@@ -217,8 +216,8 @@ class ContentReader:
         *,
         direct: bool = False,
     ) -> bytes | memoryview:
-        """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT. Homes
-        that are away are waited for while `is_needed`.
+        """Read `length` bytes at `offset`; fewer only at the end of the content. `direct`: the file has O_DIRECT. The
+        read waits for unreachable holders while `is_needed` returns true.
 
         The view is good until the caller's next `await`. Raises: CollectiveError.
         """
@@ -277,8 +276,8 @@ class ContentReader:
         return self._touch(content, slot, start, end)
 
     async def _assemble(self, content: Content, source: Source, stream: Stream, start: int, end: int) -> memoryview:
-        """One attempt. A home that hangs may take all of it, one way after the other, and is waited for like one that
-        is off."""
+        """One attempt at a read. A hung home can use up the deadline, route after route; the timeout becomes
+        Unreachable, so that the caller retries as for a home that is switched off."""
         size = content.block_bytes
         indexes = range(start // size, (end - 1) // size + 1)
 
@@ -317,8 +316,8 @@ class ContentReader:
             self._fetches.unpin(slot)
 
     def _touch(self, content: Content, slot: Slot, start: int, end: int) -> memoryview:
-        """The reader's view of a slot. A reader that has finished a block, or enters the next one, no longer needs it;
-        until then the slot is kept for a reader that reads in order."""
+        """Return the bytes from a slot, and update its eviction priority: the cache keeps a block for a sequential
+        reader until that reader has finished it or entered the next one."""
         readahead, index = content.readahead, start // content.block_bytes
         base = index * content.block_bytes
         slot.passed = end == base + slot.size_bytes and readahead.passed(base, end)
@@ -335,7 +334,7 @@ class ContentReader:
     # ------------------------------------------------------------------ sources
 
     async def _source(self, content: Content) -> Source:
-        """Open it once, however many wait for it. Raises: CollectiveError."""
+        """The content's source. Concurrent callers share one attempt to open it. Raises: CollectiveError."""
         while content.source is None:
             self._fetches.check_open()
             opening = content.opening = content.opening or self._tasks.start(self._open(content))
@@ -345,9 +344,9 @@ class ContentReader:
         return content.source
 
     def _open_at_once(self, content: Content) -> Source | None:
-        """Its source, if that can be had without waiting."""
+        """The content's source, if it is open or its ticket was prefetched."""
         if content.source is None and content.opening is None:
-            with suppress(CollectiveError):  # who reads it opens it again, and gets the error
+            with suppress(CollectiveError):  # a later read opens the source again and reports the error
                 if (source := self.sources.open_at_once(content.reference)) is not None:
                     self._take_source(content, source)
         return content.source
@@ -367,14 +366,14 @@ class ContentReader:
         return None
 
     def _take_source(self, content: Content, source: Source) -> None:
-        """What came with it is read next."""
+        """Attach the source, and decrypt the first bytes if they came with the ticket."""
         content.use(source)
         if size_bytes := source.at_hand_bytes:
             self._short.fetch_beginning(content, source, min(size_bytes, MOST_SHORT_BYTES))
 
 
 async def _read_edge(content: Content, source: Source) -> None:
-    """Read the first bytes and drop them: the disk cache keeps what passes it."""
+    """Read the first bytes and discard them; the source writes them to the disk cache."""
     step = step_of(source)
     out = memoryview(fresh_buffer(step))
     for start in range(0, min(EDGE_BYTES, content.size_bytes), step):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 
 ACTIVE_SECONDS = 5.0  # a player that keeps its own buffer full reads more often
-LOOK_SECONDS = 0.5  # how often it is looked who has stopped
+LOOK_SECONDS = 0.5  # between two sweeps for readers that have stopped
 SPARE_PART = 8  # one run in so many is left to the readers without a share
 
 

@@ -1,7 +1,7 @@
-"""Reads at places where no program reads in order: one or two segments, without read-ahead.
+"""Random reads: one or two segments, without read-ahead.
 
-They do not go through the cache, where each would take the space of a run, but into blocks of their own. The last few
-blocks are kept, since programs that look into a file look at the same place again.
+They bypass the slot cache, where each would occupy a whole run, and use small blocks of their own. The latest blocks
+are kept, since programs that probe a file read the same place again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ShortReadCache:
         self._most_kept = max(LEAST_KEPT_BYTES, cache_size_bytes // KEPT_SHARE) // MOST_SHORT_BYTES
         self._kept: OrderedDict[tuple[Hashable, int], _Block] = OrderedDict()  # by the first segment of each
         self._fetching: dict[Hashable, asyncio.Future[bool]] = {}  # first bytes, by content
-        # One that was dropped instead would leave its neighbours in memory, up to 16 for each block that is kept.
+        # Buffers are reused, never dropped: 16 share one mapping, which stays in memory while any of them is kept.
         self._unused: list[memoryview] = []
 
     def find(self, content: Content, start: int, end: int) -> memoryview | None:
@@ -57,8 +57,7 @@ class ShortReadCache:
         return memoryview(b"") if block is None else block.buffer[: block.end]
 
     def fetch_beginning(self, content: Content, source: Source, size_bytes: int) -> asyncio.Future[bool] | None:
-        """Fetch the first bytes, unless they are here or on their way, for who reads them later. None: nothing was
-        begun."""
+        """Prefetch the first bytes. None: they are cached or in flight, or need the ordinary read path."""
         if (content.key, 0) in self._kept or content.key in self._fetching:
             return None
         if (begun := self._begin(content, source, 0, size_bytes)) is None:
@@ -82,7 +81,7 @@ class ShortReadCache:
             await asyncio.wait([arriving])
 
     async def read(self, content: Content, source: Source, start: int, end: int) -> memoryview | None:
-        """The bytes, if they can be had in the short way; None: they cannot, or it failed."""
+        """The bytes, by a short read. None: the caller must use the ordinary read path."""
         if start < SEGMENT_BYTES:
             await self.beginning_fetched(content)
             if (content.key, 0) in self._kept:
@@ -118,7 +117,7 @@ class ShortReadCache:
         return _Block(buffer, base, stop), arriving
 
     def _keep(self, content: Content, block: _Block, arriving: asyncio.Future[bool]) -> bool:
-        """Whether the bytes arrived."""
+        """Cache the block if its read succeeded, else free its buffer. Returns whether it succeeded."""
         if arriving.cancelled() or not arriving.result():
             self._unused.append(block.buffer)
             return False

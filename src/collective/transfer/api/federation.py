@@ -91,8 +91,7 @@ class FederationService:
     async def open_versions(
         self, caller: Caller, request: control_pb2.OpenVersionsRequest
     ) -> control_pb2.OpenVersionsReply:
-        """Tickets for versions whose files were not opened yet, as far as the answer stays no larger than they are
-        worth."""
+        """Tickets for versions that a reader prefetches. Once the reply has AHEAD_BYTES, further versions get none."""
         identity = caller.peer
         if len(request.version_ids) > VERSIONS_PER_CALL or len(request.opened) > VERSIONS_REPORTED:
             raise Refused("too many versions in one call", f"ask for up to {VERSIONS_PER_CALL}")
@@ -261,7 +260,7 @@ class FederationService:
             raise NotFound("no such version here for you", was_refused=self._knows_rights(store_id))
 
     def _knows_rights(self, store_id: bytes) -> bool:
-        """Whether what is missing here was not granted: a home that is being rebuilt has not heard of it yet."""
+        """Whether a missing grant means a refusal. A home that is recovering its database may not have it yet."""
         known = any(store.feed_id == store_id for store in self.catalog.reader.datastores())
         return known and not self.catalog.writer.own_feed_is_unverified()
 

@@ -31,7 +31,7 @@ BACK_OFF_FACTOR = 5  # the cache is left alone for so many times as long as a re
 BACK_OFF_SECONDS = 10.0  # … and at most so long
 QUEUE_BYTES = 32 * MIB
 READERS = 4
-ROOM_SECONDS = 60.0  # how often it is looked whether others filled the disk
+ROOM_SECONDS = 60.0  # between two checks whether other programs have filled the disk
 MOST_NAMES = 100_000  # of versions that are here: 10 MB
 
 
@@ -67,7 +67,7 @@ class DiskCache:
         self._writer.shutdown(wait=False, cancel_futures=True)
 
     async def keep_room(self) -> None:
-        """Give room back where others need it. Ends by cancellation."""
+        """Evict when other programs fill the disk. Ends by cancellation."""
         while True:
             await asyncio.sleep(ROOM_SECONDS)
             await asyncio.get_running_loop().run_in_executor(self._writer, self._room.look_for_others)
@@ -80,7 +80,7 @@ class DiskCache:
         if self._is_closed or (self._clock.monotonic() < self._not_before and not is_last):
             return 0
         buffer = self._memory.take(run.encrypted_bytes)
-        claim = threading.Lock()  # who has it may write to `out`, or keep the other from it
+        claim = threading.Lock()  # the thread takes it to write to `out`, the caller to forbid that
 
         def read() -> int:
             encrypted = memoryview(buffer)[: run.encrypted_bytes]
@@ -143,14 +143,14 @@ class DiskCache:
         self._observer.warning("cache.slow", folder=str(self._files.folder))
 
     def forget_pages(self, name: bytes) -> None:
-        """They are written again when they are taken next."""
+        """Have the next `keep_pages` write these pages again."""
         self._names.discard(name)
 
     # ------------------------------------------------------------ writing
 
     @property
     def lacks_room(self) -> bool:
-        """Whether the disk had no room for anything when it was looked at last."""
+        """Whether the last check found no free space for the cache."""
         return self._room.is_closed
 
     @property

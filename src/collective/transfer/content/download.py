@@ -58,9 +58,9 @@ LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: 
 HUNG_DISK_SECONDS = 600.0  # after a read has waited in vain for a busy disk, none waits for that member's for so long
 ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
-NEAR_BYTES = 1 << 30  # more than anybody asks for at a time
+NEAR_BYTES = 1 << 30  # no limit in effect: a near home has no line to fill
 FIRST_AHEAD_BYTES = MIB * 5 // 8  # what players read before they show the first picture, and media servers too
-READ_PART = 4  # who got a quarter of a file reads it; media servers look at the beginnings of all
+READ_PART = 4  # a file counts as read after a quarter; media servers read the first bytes of every file
 
 
 class _Answer(NamedTuple):
@@ -129,12 +129,12 @@ class Fetcher:
         return source
 
     def has_cached(self, reference: VersionReference) -> bool:
-        """Whether the disk cache is known to have a part of it: then holders are asked when the rest is wanted."""
+        """Whether the disk cache is known to have a part of the version. Such a version is opened without a ticket."""
         return self.cache is not None and self.cache.has(reference.key_pages[0])
 
     def read_timeout_seconds(self, domain: str) -> float:
-        """Short after a long one has expired, or a hung disk would cost minutes for each file. A node of this
-        machine is not waited for: its disk is read instead."""
+        """Commands wait long for a busy disk, but only once for each member: a hung disk would cost minutes for each
+        file. A node of this machine gets the short timeout, since its disk can be read directly."""
         if not self.is_patient or (domain == self.own_domain and self.disks and self.disks.folders()):
             return CALL_TIMEOUT_SECONDS
         return CALL_TIMEOUT_SECONDS if self.clock.monotonic() < self.hung_until.get(domain, 0.0) else BUSY_DISK_SECONDS
@@ -247,7 +247,7 @@ class VersionSource:
         return True
 
     def _is_distant_film(self, holder: Holder) -> bool:
-        """Whoever opens one reads more of it than comes with a ticket, and asks for all of that at once."""
+        """Such a file gets no bytes with its ticket: players need more, and request all of it at once."""
         is_other = holder.domain != self._fetcher.own_domain
         return is_other and self.layout.size_bytes > LARGE_FILE_BYTES and self._fetcher.provider.is_far(holder.domain)
 
@@ -336,7 +336,7 @@ class VersionSource:
         return FIRST_AHEAD_BYTES if holder is not None and self._is_distant_film(holder) else 0
 
     def _read_beginning(self, chunk: KnownChunk, first: int, out: memoryview) -> bool:
-        """Fill `out` with what came with the ticket, if that reaches so far; once, since the reader caches it."""
+        """Fill `out` from the bytes that came with the ticket, if they cover it. They serve once: the caller caches."""
         if self._beginning is None or chunk.index or first or len(out) > self.at_hand_bytes:
             return False
         domain, hashes, encrypted = self._beginning

@@ -1,7 +1,7 @@
 """One holder of a version as a reader sees it: its ticket, the connections to its nodes, how quickly it answers.
 
-The tickets of the two best holders are fetched in advance, so that a dead one costs a moment. Which ways lead to a
-holder's bytes says `routes`.
+The tickets of the two best holders are fetched in advance, so that failover is quick. `routes` has the ways to a
+holder's bytes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ NODES_PER_HOLDER = 32
 HEDGE_LEAST_SECONDS = 0.3
 HEDGE_MOST_SECONDS = 1.5
 HEDGE_FACTOR = 6.0
-PLACED_CHUNKS_KEPT = 4096  # of which it is known what leads to them
+PLACED_CHUNKS_KEPT = 4096  # chunks whose route is remembered
 
 
 class VersionFacts(Protocol):
@@ -58,8 +58,8 @@ class VersionFacts(Protocol):
 
 
 def _reason_to_report(earlier: CollectiveError, later: CollectiveError) -> CollectiveError:
-    """Of two routes that failed. A node that refused may be the one with the chunk, and a coordinator that relays is
-    late when it waits for its nodes."""
+    """Combine the errors of two routes. A refusal wins, since that node may have the chunk. A relay's timeout follows
+    the node's error, which is often its cause."""
     if isinstance(earlier, Unreachable) and isinstance(later, Unreachable) and later.message.startswith(COORDINATOR):
         return Unreachable(f"{earlier.message}, and relaying failed too ({later.message})", earlier.hint)
     return earlier if isinstance(earlier, Refused) else later
@@ -119,8 +119,8 @@ class Holder:
         return relay.shown(page_index) if relay.stands_in and is_relayed else None
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
-        """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one
-        is used meanwhile, and while that fails."""
+        """The reply that has a valid ticket; `with_content` applies to the first request only. A ticket is renewed long
+        before it expires, and stays in use during the renewal and while that fails."""
         if self.opened is not None:
             if (now := self.clock.wall()) < self._renew_at:
                 return self.opened
@@ -142,7 +142,7 @@ class Holder:
     async def _replace(
         self, old: control_pb2.OpenVersionReply | None, *, with_content: bool = False
     ) -> control_pb2.OpenVersionReply:
-        """A later ticket than `old`; that one if it is fresh, or valid while the coordinator is away."""
+        """A newer ticket than `old`; `old` itself if it is fresh, or still valid while the coordinator is away."""
         async with self._opening:
             is_fresh = self.opened is not old or self.clock.monotonic() < self._fresh_until
             if self.opened is not None and is_fresh and self.clock.wall() < self._renew_at:
@@ -166,7 +166,7 @@ class Holder:
             return opened
 
     def use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
-        """Show this ticket from now on."""
+        """Present this ticket from now on."""
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened, self.refuses_ticket = opened, False
         self._routes = [NodeRoute(node, self.connections) for node in opened.nodes]
@@ -179,7 +179,7 @@ class Holder:
         return opened
 
     def _all_routes(self, opened: control_pb2.OpenVersionReply, chunk_id: bytes) -> Iterator[NodeRoute | StreamRoute]:
-        """Those to its nodes, the likeliest first, and its coordinator; then gRPC, where that may lead further."""
+        """The routes in the order to try them: nodes, the likeliest first; the coordinator's relay; gRPC."""
         last = self._route_of.get(chunk_id, self._route)
         yield from sorted(self._routes, key=lambda one: (one.stands_in, one is not last, one is not self._holding))
         if not self.connections.is_last_resort(opened.nodes[-1].address):

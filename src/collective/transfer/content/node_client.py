@@ -68,8 +68,8 @@ class UploadPlan:
 
 
 class NodeClient:
-    """The way to this home's nodes for one plan: what any of them has is not sent again, the rest goes to the first
-    with room. May serve several uploads at once. Close it when the last is over."""
+    """Uploads chunks to the nodes of one plan. It skips chunks that any node has, and sends the rest to the first node
+    with free space. May serve several uploads at once. Close it after the last."""
 
     def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True) -> None:
         """Not `is_own`: the nodes are another member's."""
@@ -130,13 +130,13 @@ class NodeClient:
         return set().union(*held.values())
 
     def _prompt_nodes(self) -> list[_Node]:
-        """Those that get one short try, since another can take their place."""
+        """The nodes that get one short try, since another can take their place."""
         now = asyncio.get_running_loop().time()
         return [node for node in self.write_order if now >= node.skipped_until] if len(self.write_order) > 1 else []
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Small chunks of
-        concurrent callers go together. Raises: Full (no node has room), Unreachable and others."""
+        concurrent callers go together. Raises: Full (at every node), Unreachable and others."""
         if len(encrypted) <= SMALL_BYTES and self.write_order[:1] == self._nodes[:1]:
             began = asyncio.get_running_loop().time()
             sent = await self._small.submit((id_, encrypted))
@@ -158,8 +158,7 @@ class NodeClient:
         return {id_ for sent in await run_all(map(write, bundles(missing))) for id_ in sent}
 
     async def _write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
-        """Send what goes together to the first node with room, and what that has none for to the next; the ids of what
-        was sent."""
+        """Send one bundle to the first node, and what does not fit there to the next. Returns the ids sent."""
         left, sent = dict(chunks), set[bytes]()
         reasons: list[CollectiveError] = [_no_node()]
         prompt = self._prompt_nodes()
@@ -233,8 +232,8 @@ class _Node:
         return found
 
     async def write(self, chunks: Mapping[bytes, memoryview], *, is_prompt: bool) -> set[bytes]:
-        """Have the node keep what goes together, encrypted bytes by id; which it had. Raises: Full (it may have kept
-        some), Unreachable and others."""
+        """Send one bundle, encrypted bytes by id. Returns the ids that the node had already. Raises: Full (it may have
+        stored some), Unreachable and others."""
         self._writes += 1
         try:
             if is_prompt:

@@ -1,8 +1,8 @@
-"""The ways to the bytes of one holder, each taken where those before it do not lead there.
+"""The routes to one holder's bytes. Each is the fallback of the one before it.
 
     a data connection to each of its nodes  -->  one to its coordinator  -->  a gRPC stream from its coordinator
 
-Connections to a node are shared by everything that a process reads; each is shown ticket and page once for a version.
+All reads of a process share its connections to a node. It presents a version's ticket and page once on each.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class WantedSegments:
 
 @dataclass
 class TicketedConnection:
-    """What one connection was shown of this version: `handle` opens the chunks of `pages`; 0: nothing yet. `by_steps`:
-    ticket, page and reads go in separate calls."""
+    """What was presented of this version on one connection: `handle` opens the chunks of `pages`; 0: nothing yet.
+    `by_steps`: ticket, page and reads go in separate calls."""
 
     connection: DataConnection
     handle: int = 0
@@ -53,7 +53,7 @@ class TicketedConnection:
         return not self.handle and not self.by_steps and self.connection.answers(OPEN_READ.number)
 
     def opened(self, handle: int, page_index: int) -> None:
-        """Such a read was answered. Of several the first counts, since a page belongs to its handle."""
+        """Record the handle from an OpenRead reply. Of concurrent ones the first wins: pages belong to one handle."""
         if self.opens_by_reading:
             self.handle = handle
             self.pages.add(page_index)
@@ -77,7 +77,7 @@ class NodeRoute:
         for left in reversed(range(PATHS_TRIED)):
             try:
                 connection = await get(self.node, wanted.turn)
-            except Refused as error:  # somebody else is there
+            except Refused as error:  # another component listens at that address
                 raise Unreachable(error.message, error.hint) from error
             try:
                 return await self._ask(connection, wanted, into, stays=not left)
@@ -102,7 +102,7 @@ class NodeRoute:
     async def _ask(
         self, connection: DataConnection, wanted: WantedSegments, into: memoryview, *, stays: bool
     ) -> tuple[int, int]:
-        """Read over one connection. What it has to be shown first goes with the first question."""
+        """Read over one connection, presenting ticket and page with the first request."""
         shown = self._ticketed(connection)
         if shown.opens_by_reading:
             # several at once, if need be: the beginning of a film does not wait until its first part is here

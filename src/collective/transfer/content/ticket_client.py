@@ -25,7 +25,7 @@ from collective.wire import control_pb2, lane_pb2
 TIMEOUT_SECONDS = 3.0
 LOCATED_SECONDS = 5.0
 FAR_SECONDS = 0.008  # a round trip between homes, and not on one network
-LONGER = 1.05  # what the shortest answer counts as after each further one: addresses change, busy machines do not count
+LONGER = 1.05  # the minimum latency rises by this factor with each call, so that it follows a change of address
 MOST_ANSWER_BYTES = 4 * MIB  # tickets, lists of chunks and first bytes of many files
 STREAM_SECONDS = 30.0  # 8 MiB at 2 Mbit/s; a silent holder is overtaken by the next long before
 OFF_SECONDS = 30.0  # a home is taken for switched off after so long: a command's further attempts are all made
@@ -40,8 +40,8 @@ class RpcTicketProvider:
     """Holders' coordinators as `Holder` asks them."""
 
     def __init__(self, coordinators: PeerCalls, own_domain: str = "", *, with_beginnings: bool = False) -> None:
-        """`with_beginnings`: of large versions too the first bytes are wanted with the ticket, from homes that are
-        far: another question to a near one takes less than sending them twice through its coordinator."""
+        """`with_beginnings`: ask distant homes for the first bytes of large versions with the ticket. At a near home a
+        second call costs less than passing them through its coordinator."""
         self._coordinators = coordinators
         self._answer_seconds: dict[str, float] = {}  # by member: how long a ticket takes when neither side is busy
         self._ping_seconds = {own_domain: 0.0}
@@ -107,9 +107,9 @@ class RpcTicketProvider:
         return self.ahead.take(version_id)
 
     def is_far(self, domain: str) -> bool:
-        """Whether a question to this member takes so long that more is asked with it. Only if tickets, the last ping
-        and TCP all say so: a home that is near may have a slow disk, and TCP's round trip includes that time when the
-        acknowledgement comes with the answer."""
+        """Whether this member's latency is high enough to ask for more with each call. Tickets, the last ping and TCP
+        must all agree: a near home may have a slow disk, and TCP's round trip includes the disk's time when the
+        acknowledgement comes with the reply."""
         if min(self._answer_seconds.get(domain, inf), self._ping_seconds.get(domain, inf)) < FAR_SECONDS:
             return False
         connection = self._connection(domain)

@@ -1,8 +1,7 @@
-"""Read tickets of files that programs will probably open, with their first bytes, many with one question.
+"""Prefetches the read tickets and first bytes of files that programs will probably open, many with one call.
 
-A ticket costs its coordinator as much as all else that the first bytes of a file take, mostly for the question itself.
-So mounts ask ahead for a folder's other files. The coordinator's owner sees who opens what: once a second it is
-reported which of these tickets programs have used.
+A call for a single ticket costs the coordinator as much as all other work for a file's first bytes. For the holder's
+audit log, the mount reports once a second which of these tickets programs have used.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ MOST_KEPT = 1024  # 1 KB each, films up to 70 …
 MOST_KEPT_BYTES = 16 * MIB  # … and first bytes beside them, 64 KiB of a film
 KEPT_SECONDS = 240.0  # they are valid for longer, and a program that looks through a folder is quicker
 VERSIONS_PER_CALL = 16
-AWAITED_SECONDS = 0.5  # who opens a file waits so long for its ticket that is on its way, then asks anew
+AWAITED_SECONDS = 0.5  # an open waits so long for a prefetch in flight, then asks for its own ticket
 REPORT_SECONDS = 1.0
 VERSIONS_REPORTED = 1024  # in one call; coordinators refuse more
 
@@ -56,7 +55,7 @@ class TicketAhead(NamedTuple):
 
 
 class TicketsAhead:
-    """Those of one process. Close it before the connections that `ask` uses."""
+    """The prefetched tickets of one process. Close it before the connections that `ask` uses."""
 
     def __init__(self, ask: AskVersions) -> None:
         self._ask = ask
@@ -95,7 +94,7 @@ class TicketsAhead:
             await asyncio.wait([coming], timeout=AWAITED_SECONDS)
 
     def take(self, version_id: bytes, issuer: str = "") -> TicketAhead | None:
-        """The ticket, if it is here, and of that member where one is named; once."""
+        """Remove and return the version's ticket, if it has not expired and, with `issuer`, is from that member."""
         kept = self._tickets.get(version_id)
         if kept is None or issuer not in ("", kept.issuer):
             return None
@@ -126,12 +125,12 @@ class TicketsAhead:
             self._kept_bytes -= len(kept.encrypted)
 
     def _forget(self) -> None:
-        """All of them have ended."""
+        """Drop all tickets: the newest has expired."""
         self._tickets.clear()
         self._kept_bytes = 0
 
     async def close(self) -> None:
-        """Report the last ones."""
+        """Report the remaining opens, and wait for the calls in flight."""
         self._report()
         if self._forgetting is not None:
             self._forgetting.cancel()
@@ -151,13 +150,13 @@ class TicketsAhead:
         )
         answer = None
         try:
-            with suppress(CollectiveError):  # who opens a file asks for its ticket, and gets the error
+            with suppress(CollectiveError):  # an open asks for its ticket again and reports the error
                 answer = await self._ask(domain, request)
         finally:
             for version_id in version_ids:
                 del self._coming[version_id]
         if answer is None:
-            if used:  # reported with the next question
+            if used:  # reported with the next call
                 self._used[domain, store_id] = [*used, *self._used.get((domain, store_id), ())]
             return
         loop = asyncio.get_running_loop()

@@ -60,11 +60,11 @@ class ChunkSink(Protocol):
     """Where encrypted chunks go; `NodeClient` is one."""
 
     async def present(self, chunks: Sequence[Chunk]) -> set[bytes]:
-        """Which of them are there, whole."""
+        """The ids of those chunks that are stored whole."""
         ...
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
-        """Have it there; whether it was not yet."""
+        """Store the chunk durably. Returns whether it had to be sent."""
         ...
 
 
@@ -103,7 +103,7 @@ async def upload(source: Path, plan: UploadPlan, dial: Dial) -> UploadResult:
 
 
 async def upload_whole(nodes: NodeClient, send: Callable[[ChunkSink], Awaitable[UploadResult]]) -> UploadResult:
-    """Send one content, to one node if that has room. If the node fails meanwhile, the part that it took is sent to
+    """Send one content, to one node if it fits there. If the node fails meanwhile, the part that it took is sent to
     another: it may never come back, and the source is often removed next. Raises: as `send`."""
     client = nodes.for_content()
     first = await send(client)
@@ -122,7 +122,7 @@ async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: Chun
 
 
 class _DryRun:
-    """In the place of the nodes: notes what would be sent."""
+    """A `ChunkSink` that only records what would be sent."""
 
     def __init__(self, client: ChunkSink) -> None:
         self.present = client.present
@@ -250,7 +250,7 @@ class _Upload:
         self._done_bytes = self._sent_bytes = 0
 
     async def take_over(self, changed: Sequence[tuple[int, int]], previous: BaseVersion | None) -> None:
-        """Chunks that nothing changed: holes, and those of `previous`; the others wait to be read."""
+        """Reuse the unchanged chunks of `previous`, mark unchanged holes, and queue all other chunks for reading."""
         step, end = self._shape.chunk_size_bytes, self._shape.size_bytes
         touched = {index for start, stop in changed for index in range(start // step, -(-min(stop, end) // step))}
         before = previous.shape if previous is not None else VersionLayout(0, step)
@@ -273,7 +273,7 @@ class _Upload:
             self._progress(done_bytes)
 
     async def _want_missing(self) -> None:
-        """What is taken over and not at the node must be read after all; its key stays."""
+        """Queue the reused chunks that no node has. They keep their keys."""
         taken = {at: (one.id, encrypted_size(one.size_bytes)) for at, one in enumerate(self._chunks) if one and one.id}
         there = await self._client.present(list(taken.values()))
         self._waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)

@@ -1,7 +1,7 @@
 """What a storage node answers on its data connections. It knows no names and grants, only tickets.
 
 `shown` judges what a read ticket opens; an upload ticket allows writing up to its limit. The node's own coordinator
-reads without a ticket, to relay ranges to those who cannot reach the node (*relay*).
+reads without a ticket, to relay ranges to readers that cannot reach the node.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ class NodeService:
         return lane_pb2.WriteManyReply(already_there=there).SerializeToString(), ()
 
     async def _keep(self, caller: DataCaller, handle: int, chunks: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
-        """Store what is not here, or was not shown by this member yet; which chunks were here."""
+        """Store the chunks that are missing, or that this member must prove to have. Returns which were present."""
         scope = self.shown.upload_scope(caller, handle)
         self._refuse_if_hung()
         await self._check(caller, [id_ for id_, _ in chunks])  # a client sends also what it could not have checked
@@ -226,7 +226,7 @@ class NodeService:
         under_way = {(scope.upload_id, id_) for id_, _ in coming}
         self._storing |= dict.fromkeys(under_way, asyncio.create_task(self._store(scope.upload_id, member, coming)))
         try:
-            # who hangs up has it stored, and counted, all the same
+            # the chunks are stored and counted even if the caller disconnects
             new = await finish(self._storing[scope.upload_id, coming[0][0]])
         finally:
             for key in under_way:
@@ -234,7 +234,7 @@ class NodeService:
         return [id_ not in new for id_, _ in chunks]
 
     async def _store(self, upload_id: bytes, member: str, coming: Sequence[tuple[bytes, memoryview]]) -> set[bytes]:
-        """Store what counts towards an upload's limit already, and count only what is kept; which chunks are new."""
+        """Store chunks that were charged to an upload's limit, and refund the refused ones. Returns the new ids."""
         kept: list[tuple[bytes, memoryview]] = []
         try:
             async with self.limits.writing:
@@ -416,7 +416,7 @@ class NodeService:
 def _without_wrong(
     chunks: Sequence[tuple[bytes, memoryview]], found: Sequence[bool | CollectiveError]
 ) -> list[bool | CollectiveError]:
-    """What became of chunks, with an error for each that was here and came with other bytes than its id names."""
+    """`found`, with Corrupt for each chunk that was present already and whose sent bytes do not match its id."""
     wrong = Corrupt("the bytes of a chunk are not the ones its id names")
     return [
         wrong.bare() if one is True and chunk_id(hash_segments(encrypted)) != id_ else one

@@ -14,7 +14,7 @@ from collective.wire import ticket_pb2
 
 TICKET_SECONDS = 600.0  # long enough for a chunk on a thin line, short enough to forget
 UPLOAD_BYTES_PER_SECOND = 256 * 1024  # an upload's ticket holds longer by the time it takes at 2 Mbit/s
-READERS_KEPT = 65_536  # of whom it is known that they may read
+READERS_KEPT = 65_536  # live read tickets that are remembered
 LONG_UPLOAD_SECONDS = 6 * 86_400.0  # abandoned chunks are kept for seven days anyway
 
 
