@@ -34,7 +34,6 @@ DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
 AFTER_ALL_NAMES = b"\xff" * MAX_NAME_BYTES  # a listing from there on has no unsent removals to pass
-READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are fetched after that
 
 
 class FileSystem:
@@ -321,7 +320,7 @@ class FileSystem:
         entry = self._kernel_cache.name_of(ino)
         is_stored = self._files.handles[opened.handle].opened.content is not None  # rsync opens what it just wrote
         if entry is not None and is_stored and not flags & os.O_WRONLY and opened.is_cold and has_chunks(node):
-            asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._files.prefetcher.opened, *entry, node)
+            asyncio.get_running_loop().call_soon(self._files.prefetcher.opened, *entry, node)  # after the reply
         return opened
 
     async def _with_present_size(self, node: Node) -> Node:
