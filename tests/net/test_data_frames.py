@@ -28,7 +28,7 @@ class Collector:
         self.destinations = {}
         self.unwanted, self.dropped_midway = set(unwanted), set(dropped_midway)
 
-    def body_destination(self, header: FrameHeader, head: bytes) -> Destination:
+    def body_destination(self, header: FrameHeader) -> Destination:
         view = None if header.call_id in self.unwanted else memoryview(bytearray(header.body_bytes))
         self.destinations[header.call_id] = Destination(view)
         return self.destinations[header.call_id]

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import math
 import os
 import re
@@ -40,7 +39,7 @@ from collective.chunks.heads import FeedHeads
 from collective.chunks.quarantine import Quarantine
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured
-from collective.core.file_locks import is_locked
+from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import Branch, branches_of, room_bytes
@@ -201,7 +200,9 @@ class Disk:
             marker = self.directory / MARKER
             with contextlib.suppress(FileNotFoundError, NotADirectoryError), marker.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), self._opened):
-                    return 0 if self._still_refuses() else self._room_bytes()
+                    if self._still_refuses():
+                        return 0
+                    return room_bytes(self.directory, [one for one in self._branches if not self._is_unmounted(one)])
         except OSError as error:
             refusal = whole_disk_error(error, f"{self.directory} cannot be written to")
             if error.errno != errno.EROFS:
@@ -214,9 +215,6 @@ class Disk:
     def _unmounted_error(self) -> CollectiveError:
         gone = f"the disk of {self.directory} is not mounted any more"
         return Misconfigured(gone, "connect it, and mount it there").local()
-
-    def _room_bytes(self) -> int:
-        return room_bytes(self.directory, [branch for branch in self._branches if not self._is_unmounted(branch)])
 
     def _is_unmounted(self, branch: Branch) -> bool:
         return branch.root in self._branch_mount_points and not os.path.ismount(branch.root.resolve())
@@ -447,7 +445,11 @@ def _take_marker(directory: Path, expected: str | None) -> tuple[int, str]:
             raise
         descriptor = os.open(directory / MARKER, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not try_lock(descriptor):
+            raise Misconfigured(
+                f"{directory} is in use by another process",
+                "one node per disk; one that was stopped keeps a disk for as long as that hangs",
+            )
         marker = os.pread(descriptor, 256, 0).decode("ascii", "replace").strip()
         if expected is not None and marker != expected:
             raise OtherDisk(f"{directory} is not the disk that was here before: it has another marker", hint)
@@ -455,10 +457,6 @@ def _take_marker(directory: Path, expected: str | None) -> tuple[int, str]:
             marker = secrets.token_hex(16)
             os.pwrite(descriptor, marker.encode() + b"\n", 0)
             os.fsync(descriptor)
-    except BlockingIOError:
-        os.close(descriptor)
-        hint = "one node per disk; one that was stopped keeps a disk for as long as that hangs"
-        raise Misconfigured(f"{directory} is in use by another process", hint) from None
     except BaseException:
         os.close(descriptor)
         raise

@@ -86,8 +86,7 @@ def place_members(wanted: PlacementInput) -> tuple[str, ...]:
     ranked = sorted(others, key=lambda member: _member_order(wanted, member))
     if wanted.strategy != feed_pb2.MEDIA:
         ranked = _diverse_first(wanted, ranked)
-    chosen = [wanted.writer, *(member.domain for member in ranked[: max(0, wanted.copies - 1)])]
-    return tuple(chosen)
+    return wanted.writer, *(member.domain for member in ranked[: max(0, wanted.copies - 1)])
 
 
 def rank_nodes(key: bytes, needed_bytes: int, strategy: int, nodes: Sequence[CandidateNode]) -> list[str]:
@@ -104,9 +103,9 @@ def rank_nodes(key: bytes, needed_bytes: int, strategy: int, nodes: Sequence[Can
 def label_warnings(labels: Mapping[str, str]) -> list[str]:
     """A sentence for each label that is meant to decide something and cannot be understood."""
     speed = labels.get("bandwidth", "").strip()
-    return [f"the label bandwidth={speed} has no effect: write a speed, such as 10Gbit/s"] * bool(
-        speed and not _gigabits(labels)
-    )
+    if speed and not _gigabits(labels):
+        return [f"the label bandwidth={speed} has no effect: write a speed, such as 10Gbit/s"]
+    return []
 
 
 def _member_order(wanted: PlacementInput, member: CandidateMember) -> tuple[int, float, str]:
@@ -131,11 +130,11 @@ def _diverse_first(wanted: PlacementInput, ranked: Sequence[CandidateMember]) ->
     writer = next((member for member in wanted.members if member.domain == wanted.writer), None)
     seen = {writer.labels.get("location", writer.domain): 1} if writer else {}
     turns = []
-    for position, member in enumerate(ranked):
+    for member in ranked:
         location = member.labels.get("location", member.domain)
-        turns.append((seen.get(location, 0), position, member))
+        turns.append((seen.get(location, 0), member))
         seen[location] = seen.get(location, 0) + 1
-    return [member for _, _, member in sorted(turns, key=lambda turn: turn[:2])]
+    return [member for _, member in sorted(turns, key=lambda turn: turn[0])]
 
 
 def is_fast(labels: Mapping[str, str]) -> bool:

@@ -381,7 +381,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     # ------------------------------------------------------------ frames
 
-    def body_destination(self, header: FrameHeader, head: bytes) -> Destination | None:
+    def body_destination(self, header: FrameHeader) -> Destination | None:
         """Where a body goes: the caller's memory, fresh memory, or nowhere for an unwanted reply. None: not yet."""
         if header.kind == FrameKind.REPLY:
             return self._outgoing.body_destination(header)

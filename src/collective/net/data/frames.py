@@ -69,7 +69,7 @@ class FrameReceiver(Protocol):
     asked again.
     """
 
-    def body_destination(self, header: FrameHeader, head: bytes) -> Destination | None: ...
+    def body_destination(self, header: FrameHeader) -> Destination | None: ...
 
     def frame_received(self, header: FrameHeader, head: bytes, body: memoryview | None) -> None: ...
 
@@ -171,7 +171,7 @@ class FrameReader:
         return self._begin_body(header)
 
     def _begin_body(self, header: FrameHeader) -> bool:
-        destination = self._receiver.body_destination(header, self._head)
+        destination = self._receiver.body_destination(header)
         if destination is None:
             self._start -= header.head_bytes
             return False

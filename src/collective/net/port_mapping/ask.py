@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeVar
 
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
@@ -48,7 +49,7 @@ async def open_port(
         address = await _ask(gateway, NATPMP_ADDRESS_REQUEST, natpmp_address)
     except (Refused, Unreachable, Corrupt):
         address = ""  # the port is open all the same
-    return OpenedPort(opened.internal_port, opened.external_port, address, opened.lifetime_seconds)
+    return replace(opened, external_address=address)
 
 
 async def _ask(gateway: Gateway, question: bytes, parse: Callable[[bytes], Answer | None]) -> Answer:

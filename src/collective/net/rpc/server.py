@@ -192,7 +192,7 @@ class RpcServer:
             await _abort(context, unexpected_error(error), outside=is_other)
 
 
-async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveError, *, outside: bool = False) -> None:
+async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveError, *, outside: bool) -> None:
     """The error's kind, message and hint, for the caller to raise again; `outside`: another member.
 
     The library keeps an aborted call in a circle with the frames of its traceback until the garbage collector finds it,
