@@ -23,7 +23,7 @@ Goodbye = tuple[list[str], list[str]]
 
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("collective.admission.leave.LOOK_SECONDS", 0)
+    monkeypatch.setattr("collective.admission.leave.POLL_SECONDS", 0)
 
 
 def service(

@@ -652,7 +652,7 @@ async def test_control_versions_are_negotiated(wires, monkeypatch):
     monkeypatch.setattr("collective.net.rpc.calls.CONTROL", VersionRange("control", 1, 1))
     with pytest.raises(Refused, match="1-1, this side 2-2"):
         await wires.ask(channels, PING)
-    monkeypatch.setattr("collective.net.rpc.calls._spoken", lambda: (("collective-versions", "soon"),))
+    monkeypatch.setattr("collective.net.rpc.calls._version_metadata", lambda: (("collective-versions", "soon"),))
     with pytest.raises(Refused, match="cannot be read"):
         await wires.ask(channels, PING)
 
@@ -660,7 +660,7 @@ async def test_control_versions_are_negotiated(wires, monkeypatch):
 async def test_a_peer_that_names_no_version_speaks_the_first(wires, monkeypatch):
     """Served by who still speaks it, refused by who does not."""
     await wires.serve(table())
-    monkeypatch.setattr("collective.net.rpc.calls._spoken", lambda: ())
+    monkeypatch.setattr("collective.net.rpc.calls._version_metadata", lambda: ())
     assert await wires.ask(wires.channels(), PING) == control_pb2.PingReply()
     monkeypatch.setattr("collective.net.rpc.server.CONTROL", VersionRange("control", 3, 2))
     with pytest.raises(Refused, match="1-1"):

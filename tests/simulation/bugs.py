@@ -61,7 +61,7 @@ def _the_dead_are_not_dialled(patch: pytest.MonkeyPatch) -> None:
     def become(self: Membership, peer: Any, state: State, now: float) -> Any:
         actions = original(self, peer, state, now)
         if state is State.DEAD:
-            peer.look_at = float("inf")
+            peer.probe_at = float("inf")
         return actions
 
     patch.setattr(Membership, "_become", become)
@@ -101,7 +101,7 @@ def _older_statements_win(patch: pytest.MonkeyPatch) -> None:
         return older, newer
 
     patch.setattr(Statements, "differing", differing)
-    patch.setattr(Engine, "_believe", lambda self, opened, now: None)
+    patch.setattr(Engine, "_apply_statement", lambda self, opened, now: None)
 
 
 def _incarnations_are_not_raised(patch: pytest.MonkeyPatch) -> None:

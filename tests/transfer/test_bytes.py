@@ -469,7 +469,7 @@ async def test_who_hangs_up_before_the_answer_has_used_his_room_too(world: World
         request = lane_pb2.WriteRequest(handle=await connection.present(signed), chunk_id=chunk.id)
         answer = asyncio.create_task(connection.ask(lane_pb2.LANE_WRITE, request, bytes(chunk.encrypted)))
         try:
-            while hang_up and not node.store._arriving and not node.store.has(chunk.id):
+            while hang_up and not node.store._writes and not node.store.has(chunk.id):
                 await asyncio.sleep(0)
             if not hang_up:
                 await answer

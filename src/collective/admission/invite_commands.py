@@ -171,8 +171,8 @@ class InviteCommands:
 
     def _pattern_notes(self, terms: admission_pb2.InviteTerms) -> Iterable[str]:
         """Grants to patterns that will count for the newcomer too, once for each DataStore that they cover."""
-        guest = terms.for_domain or f"newcomer.{self.home.federation_domain}"
-        coordinator = parse_address(f"coord@{guest}")
+        newcomer = terms.for_domain or f"newcomer.{self.home.federation_domain}"
+        coordinator = parse_address(f"coord@{newcomer}")
         for store in self.catalog.reader.datastores():
             for grant in self.catalog.reader.grants(store.feed_id):
                 is_meant = parse_pattern(grant.subject).includes(coordinator, self.home.federation_domain)

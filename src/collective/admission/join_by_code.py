@@ -107,10 +107,10 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
         )
     renewed = reply.current_root_certificate  # b"": an earlier version's, whose federation has its first
     current = read_successor(root, renewed, root) if renewed else root
-    return Offer(terms, root, current, _home_behind(current, terms.federation_domain, chain, now))
+    return Offer(terms, root, current, _verify_server(current, terms.federation_domain, chain, now))
 
 
-def _home_behind(root: x509.Certificate, federation_domain: str, chain: Chain, now: float) -> str:
+def _verify_server(root: x509.Certificate, federation_domain: str, chain: Chain, now: float) -> str:
     """The member whose coordinator showed that chain. Raises: Refused, when it is none and stands in between."""
     leaf, intermediates = chain
     try:

@@ -25,9 +25,9 @@ from collective.core.unsent_count import format_unsent
 from collective.net.methods import Caller
 from collective.wire import control_pb2
 
-LOOK_SECONDS = 0.5
-QUIET_LOOKS = 4  # in a row without a change on its way: mounts count theirs once a second
-LOOKS = 24  # then it leaves all the same; what was not sent is kept here, and listed
+POLL_SECONDS = 0.5
+QUIET_POLLS = 4  # in a row without a change on its way: mounts count theirs once a second
+MOST_POLLS = 24  # then it leaves all the same; what was not sent is kept here, and listed
 
 
 @dataclass(frozen=True)
@@ -50,9 +50,9 @@ class LeaveService:
         happened then."""
         unconfirmed = await self.unconfirmed() - {self.catalog.own_domain}
         if request.really:
-            await self._send_on_the_way()
+            await self._wait_for_unsent()
         held = await asyncio.to_thread(holdings.held_here, self.catalog.writer, unconfirmed)
-        reply = control_pb2.LeaveReply(means=list(self._means(held, unconfirmed)))
+        reply = control_pb2.LeaveReply(means=list(self._consequences(held, unconfirmed)))
         if request.really:
             self.note_left()
             try:
@@ -69,23 +69,23 @@ class LeaveService:
             self.stop()
         return reply
 
-    async def _send_on_the_way(self) -> None:
+    async def _wait_for_unsent(self) -> None:
         """Give changes that were just made the time to arrive."""
         quiet = 0
-        for _ in range(LOOKS):
+        for _ in range(MOST_POLLS):
             quiet = 0 if self.unsent() or self._queued(outbox.WAITING) else quiet + 1
-            if quiet == QUIET_LOOKS:
+            if quiet == QUIET_POLLS:
                 return
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _queued(self, wanted: str) -> dict[str, int]:
         """How many changes are in that state, by the owner of their DataStore."""
         totals = outbox.pending_totals(self.catalog.writer)
         return {owner: count for owner, state, count, *_ in totals if state == wanted}
 
-    def _means(self, held: list[HeldHere], unconfirmed: Set[str]) -> Iterator[str]:
-        yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
-        yield from _foreign_words(each for each in held if each.owner != self.catalog.own_domain)
+    def _consequences(self, held: list[HeldHere], unconfirmed: Set[str]) -> Iterator[str]:
+        yield from _own_consequences(each for each in held if each.owner == self.catalog.own_domain)
+        yield from _foreign_consequences(each for each in held if each.owner != self.catalog.own_domain)
         if unconfirmed and any(each.alone for each in held):
             yield f"copies at {', '.join(sorted(unconfirmed))} cannot be confirmed now, and are not counted"
         if postponed := leaving(self.catalog.writer).postponed_bytes:
@@ -105,7 +105,7 @@ class LeaveService:
         yield "the others show this home as left and stop looking for it; nothing is deleted, here or there"
 
 
-def _own_words(stores: Iterable[HeldHere]) -> Iterator[str]:
+def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
         path = held.path.decode(errors="replace")
         if held.alone:
@@ -122,7 +122,7 @@ def _own_words(stores: Iterable[HeldHere]) -> Iterator[str]:
             )
 
 
-def _foreign_words(stores: Iterable[HeldHere]) -> Iterator[str]:
+def _foreign_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
         whose = f"{held.path.decode(errors='replace')} of {member_identity(held.owner)}"
         alone = f"; {held.alone} of them {'is' if held.alone == 1 else 'are'} in no other home" if held.alone else ""

@@ -53,10 +53,10 @@ class RemovalService:
         domain = self._domain(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home cannot remove itself", "to leave: collective federation leave")
-        means: list[str] = await asyncio.to_thread(list, self._means(domain, await self.unconfirmed()))
+        means: list[str] = await asyncio.to_thread(list, self._consequences(domain, await self.unconfirmed()))
         reply = control_pb2.RemoveMemberReply(member=domain, means=means)
         if request.really:
-            await self.home.change(self.catalog, lambda: self._append(domain))
+            await self.home.change(self.catalog, lambda: self._publish_removal(domain))
             self.home.observer.info("member.removed", member=domain)
             reply.removed = True
         return reply
@@ -74,11 +74,11 @@ class RemovalService:
         address = f"{request.name}@{self.catalog.own_domain}"
         is_node = self.nodes.is_node(address)
         machines = machine_keys(self.catalog.reader, self.home.identity_directory)
-        voided = [machine.public_key_hash for machine in machines if machine.name == request.name]
+        key_hashes = [machine.public_key_hash for machine in machines if machine.name == request.name]
         if self.nodes.is_embedded(address):
             hint = f"start the coordinator without --storage, then: collective enroll revoke {request.name}"
             raise Refused(f"{request.name} is a part of the coordinator itself", hint)
-        if not (voided or is_node):
+        if not (key_hashes or is_node):
             if request.name in dict(certified_by_hand(self.home.identity_directory, self.catalog.own_domain)):
                 return control_pb2.RevokeMachineReply()  # it is revoked already
             raise _no_machine(request.name, machines)
@@ -86,14 +86,14 @@ class RemovalService:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
         if request.only_if_empty:
             await self.nodes.withdraw_empty(address)  # first: no commit counts on it from here on
-        await self.home.change(self.catalog, lambda: self._revoke(request, voided, address))
+        await self.home.change(self.catalog, lambda: self._revoke(request, key_hashes, address))
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
-        return control_pb2.RevokeMachineReply(certificate_stays=not voided)
+        return control_pb2.RevokeMachineReply(certificate_stays=not key_hashes)
 
-    def _revoke(self, request: control_pb2.RevokeMachineRequest, voided: list[bytes], address: str) -> None:
-        changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in voided]
+    def _revoke(self, request: control_pb2.RevokeMachineRequest, key_hashes: list[bytes], address: str) -> None:
+        changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in key_hashes]
         record = self.catalog.reader.own_member_record()
         others = [node for node in record.nodes if node.address != address]
         if len(others) < len(record.nodes):
@@ -113,7 +113,7 @@ class RemovalService:
             raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
         return domain
 
-    def _means(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
+    def _consequences(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path_before.decode(errors="replace")
@@ -155,7 +155,7 @@ class RemovalService:
                 then = "unreadable here, so ask the owner for access first"
             yield f"{format_count(queued, 'change')} of yours not accepted by its owner (`collective pending`): {then}"
 
-    def _append(self, domain: str) -> None:
+    def _publish_removal(self, domain: str) -> None:
         with self.catalog.database.change():
             heads = self.catalog.reader.heads()
             feeds = [one.feed_id for one in self.catalog.reader.members() if one.domain == domain]

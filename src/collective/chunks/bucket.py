@@ -125,14 +125,14 @@ class Bucket:
         except OSError as error:
             raise disk_error(error, f"the folder {directory} cannot be made") from error
         self._index = ObjectIndex(directory / INDEX_FILE)
-        self._gate = threading.Lock()  # held while objects are deleted, and while a listing is compared
-        self._arriving: set[ObjectName] = set()  # being written, not yet in the index
-        self._leaving: Retries = {}  # out of the index, not yet deleted
-        self._unread: Retries = {}  # the store did not give them
+        self._delete_lock = threading.Lock()  # held while objects are deleted, and while a listing is compared
+        self._uploading: set[ObjectName] = set()  # being written, not yet in the index
+        self._pending_deletes: Retries = {}  # out of the index, not yet deleted
+        self._failed_reads: Retries = {}  # the store did not give them
         self._unlisted: set[ObjectName] = set()  # in the index, and not as a listing shows them
         self._suspects: dict[ObjectName, float] = {}  # missing or broken once, and when
         self._caches_lock = threading.Lock()
-        self._read_lately = BoundedMap[bytes, StoredObject](LISTS_KEPT)
+        self._recently_read = BoundedMap[bytes, StoredObject](LISTS_KEPT)
         self._written_at = BoundedMap[ObjectName, float](FRESH_KEPT)
         self._breaker = WriteBreaker()
         self._next_folder, self._round_began = 0, clock.monotonic()
@@ -255,7 +255,7 @@ class Bucket:
     def _put(self, id_: bytes, encrypted: memoryview, hashes: bytes) -> CollectiveError | None:
         name = ObjectName(id_, len(encrypted), secrets.token_bytes(SUFFIX_BYTES))
         refusal: CollectiveError | None = None
-        self._arriving.add(name)
+        self._uploading.add(name)
         try:
             self._client.put(str(name), b"".join((encrypted, trailer_of(hashes))))
             self._breaker.write_succeeded()
@@ -264,21 +264,23 @@ class Bucket:
                 self._written_at[name] = self._clock.monotonic()
         except CollectiveError as error:
             refusal = error.bare()
-            self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
+            self._pending_deletes[name] = (
+                None  # the store may have it all the same, and the next attempt takes another name
+            )
             self._breaker.write_failed(error, _object_bytes(name))
-        self._arriving.discard(name)
+        self._uploading.discard(name)
         return refusal
 
     @contextlib.contextmanager
     def reading(self, id_: bytes, size_bytes: int) -> Iterator[StoredObject]:
         with self._caches_lock:
-            chunk = self._read_lately.get(id_)
+            chunk = self._recently_read.get(id_)
             if chunk is None:
                 name = self._index.find(id_)
                 if name is None:
                     raise FileNotFoundError
                 chunk = StoredObject(id_, size_bytes, partial(self._fetch, name), partial(self._suspect, name))
-            self._read_lately[id_] = chunk
+            self._recently_read[id_] = chunk
         yield chunk
 
     def open_at_once(self, id_: bytes, size_bytes: int) -> None:
@@ -293,7 +295,7 @@ class Bucket:
         try:
             parts = self._client.get_ranges(str(name), asked)
         except Unreachable as error:
-            self._unread[name] = None
+            self._failed_reads[name] = None
             if isinstance(error, NoObject):
                 self._suspects.setdefault(name, self._clock.monotonic())
             raise
@@ -307,7 +309,7 @@ class Bucket:
 
     def _forget(self, id_: bytes) -> None:
         with self._caches_lock:
-            if (chunk := self._read_lately.pop(id_, None)) is not None:
+            if (chunk := self._recently_read.pop(id_, None)) is not None:
                 chunk.dropped = True
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
@@ -318,7 +320,7 @@ class Bucket:
         if trust_fresh and is_fresh and name not in self._suspects and self._is_stored(name):
             return ""
         listing = cache(self._list)
-        return self._read_whole(name, listing) and self._judge(name, listing)
+        return self._read_whole(name, listing) and self._confirm_fault(name, listing)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         self._index.set_aside(id_, reason)
@@ -337,7 +339,7 @@ class Bucket:
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         names = self._index.names(id_)
-        self._leaving |= dict.fromkeys(names)
+        self._pending_deletes |= dict.fromkeys(names)
         self._forget(id_)
 
         def free() -> None:
@@ -351,9 +353,9 @@ class Bucket:
         """Raises: Unreachable. What is left at a restart is listed, and counts as a chunk until it is deleted again."""
         self._index.remove(name)  # durable, which takes its time: the store's lock is not held here
         self._forget(name.id)  # it may have come again, under another name
-        with self._gate:
+        with self._delete_lock:
             self._client.delete(str(name))
-            self._leaving.pop(name, None)
+            self._pending_deletes.pop(name, None)
 
     # ------------------------------------------------------------ what the bucket has
 
@@ -371,8 +373,8 @@ class Bucket:
         Raises: Misconfigured (this machine's disk).
         """
         errors: list[CollectiveError] = []
-        retries = _retry(self._leaving, self._delete), _retry(self._unread, self._read_again)
-        for steps in (self._resume_writing(), self._judge_suspects(lost), self._compare_all(found), *retries):
+        retries = _retry(self._pending_deletes, self._delete), _retry(self._failed_reads, self._read_again)
+        for steps in (self._resume_writing(), self._check_suspects(lost), self._compare_all(found), *retries):
             until = self._clock.monotonic() + LOOK_SECONDS
             try:
                 for _ in steps:
@@ -410,16 +412,16 @@ class Bucket:
         if self._index.find(name.id) == name:
             self._client.get_ranges(str(name), [(0, 1)])
 
-    def _judge_suspects(self, lost: OnLost) -> Iterator[None]:
+    def _check_suspects(self, lost: OnLost) -> Iterator[None]:
         now, listing = self._clock.monotonic(), cache(self._list)
         for name in sorted(name for name, since in self._suspects.copy().items() if now - since >= ABSENT_SECONDS):
             self._suspects[name] = now  # if the store fails on this one, the others come first
-            if self._index.find(name.id) == name and (fault := self._judge(name, listing)):
+            if self._index.find(name.id) == name and (fault := self._confirm_fault(name, listing)):
                 lost(name.id, fault)  # while it is a suspect: a drain relies on any other fresh object
             del self._suspects[name]
             yield
 
-    def _judge(self, name: ObjectName, listing: Callable[[int], dict[ObjectName, int]]) -> str:
+    def _confirm_fault(self, name: ObjectName, listing: Callable[[int], dict[ObjectName, int]]) -> str:
         """Why the object's chunk is lost, or "". Raises: Unreachable."""
         if fault := self._read_whole(name, listing):
             self._find_marker(Unreachable)
@@ -465,11 +467,11 @@ class Bucket:
 
     def _compare(self, folder: int, found: OnFound) -> None:
         """Look for chunks that a listing shows besides those in the index, and for those that it does not show."""
-        with self._gate:
+        with self._delete_lock:
             sizes = self._list(folder)
-            listed = sizes.keys() - self._arriving.copy()  # before the index is read: what left these is in it
+            listed = sizes.keys() - self._uploading.copy()  # before the index is read: what left these is in it
             known = self._index.objects(folder)
-            listed -= set(self._leaving)  # after the index was read: what left that since is among them
+            listed -= set(self._pending_deletes)  # after the index was read: what left that since is among them
             here = {name.id for name, reason in known.items() if not reason and name in sizes}
             for name in listed:
                 if known.get(name, GONE) != GONE or name.id in here:

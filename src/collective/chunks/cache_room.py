@@ -76,25 +76,25 @@ class CacheRoom:
         self._limit_bytes = limit_bytes
         self._promised_bytes = promised_bytes
         self._step_bytes = max(1, limit_bytes // STEPS)
-        self._until_look = 0
-        self._has_room = False
-        self._looked = False
+        self._bytes_until_scan = 0
+        self._has_space = False
+        self._was_scanned = False
         self._mount_point = mount_point_of(folder)
         self._error: OSError | None = None  # of the last look
 
     @property
     def is_closed(self) -> bool:
         """Whether nothing could be written when it was looked at last."""
-        return self._looked and not self._has_room
+        return self._was_scanned and not self._has_space
 
     def take(self, size_bytes: int) -> bool:
         """Whether so much may be written. Raises: OSError where the disk is unmounted, read-only or failing."""
-        self._until_look -= size_bytes
-        if self._until_look < 0 or not os.path.ismount(self._mount_point):
+        self._bytes_until_scan -= size_bytes
+        if self._bytes_until_scan < 0 or not os.path.ismount(self._mount_point):
             self.look()
         if self._error is not None:
             raise copy(self._error)  # the traceback of one that is kept would grow
-        return self._has_room
+        return self._has_space
 
     def look_for_others(self) -> None:
         """Give room back if other programs filled the disk, and notice when it can be used again."""
@@ -104,7 +104,7 @@ class CacheRoom:
 
     def look(self) -> None:
         """Look through the folder, and make room where others did not begin to."""
-        self._until_look, self._looked, self._error = self._step_bytes, True, None
+        self._bytes_until_scan, self._was_scanned, self._error = self._step_bytes, True, None
         try:
             if not os.path.ismount(self._mount_point):  # the cache would fill the disk below, hidden from then on
                 self._mount_point.stat()  # a failing disk has its own error
@@ -118,11 +118,11 @@ class CacheRoom:
                 for file in choose_victims(files, used - allowed, self._limit_bytes) if used > allowed else ():
                     with suppress(FileNotFoundError):
                         os.unlink(file.path)
-            self._has_room = allowed > 0
+            self._has_space = allowed > 0
         except OSError as error:
-            self._has_room, self._error = False, copy(error)
+            self._has_space, self._error = False, copy(error)
         except CollectiveError:
-            self._has_room = False
+            self._has_space = False
 
     def _spare_bytes(self) -> int:
         disk = os.statvfs(self._folder)

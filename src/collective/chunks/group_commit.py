@@ -68,7 +68,7 @@ class GroupCommitter:
             if not self._closed:
                 self._queue.put(files)
                 return
-        _take_back(files, Unreachable("the storage is closing"))
+        _abort(files, Unreachable("the storage is closing"))
 
     def close(self) -> None:
         """Finish what waits, then end the thread; later submissions fail. May be repeated."""
@@ -122,14 +122,14 @@ class GroupCommitter:
         except OSError as error:
             self._has_failed |= error.errno not in (errno.EMFILE, errno.ENFILE)  # of opening a folder: no sync failed
             where = Path(group[0].final).parents[1]
-            _take_back(group, disk_error(error, f"chunks could not be made durable in {where}"))
+            _abort(group, disk_error(error, f"chunks could not be made durable in {where}"))
         else:
             for file in group:
                 _close(file.descriptor)
                 file.settle(None)
 
 
-def _take_back(group: Sequence[WrittenFile], error: CollectiveError) -> None:
+def _abort(group: Sequence[WrittenFile], error: CollectiveError) -> None:
     """Leave nothing under a final name that may not be durable, and tell every writer."""
     for file in group:
         _close(file.descriptor)

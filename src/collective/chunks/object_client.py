@@ -54,25 +54,25 @@ class ObjectClient:
 
     def put(self, path: str, content: bytes) -> None:
         """In one request, so that a repeated one writes the same object. Returns when the store shows the object."""
-        with self._asking(NOT_WRITTEN):
+        with self._mapping_errors(NOT_WRITTEN):
             self.objects.put(path, content, use_multipart=False)
         if self.size_of(path) != len(content):
             raise self.failure(NOT_WRITTEN, "it confirms an object that it does not have")
 
     def size_of(self, path: str) -> int | None:
         """None after a 404."""
-        with contextlib.suppress(NoObject), self._asking("does not say what it has"):
+        with contextlib.suppress(NoObject), self._mapping_errors("does not say what it has"):
             return self.objects.head(path)["size"]
         return None
 
     def get(self, path: str) -> memoryview:
-        with self._asking(NOT_READ):
+        with self._mapping_errors(NOT_READ):
             return memoryview(self.objects.get(path).bytes())
 
     def get_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
         """What the store answers, which may be shorter."""
         starts, ends = zip(*ranges, strict=True)
-        with self._asking(NOT_READ):
+        with self._mapping_errors(NOT_READ):
             try:
                 parts = self.objects.get_ranges(path, starts=starts, ends=ends, coalesce=0)
                 return [memoryview(part) for part in parts]
@@ -86,13 +86,13 @@ class ObjectClient:
 
     def delete(self, path: str) -> None:
         """May be repeated."""
-        with contextlib.suppress(NoObject), self._asking(NOT_DELETED):
+        with contextlib.suppress(NoObject), self._mapping_errors(NOT_DELETED):
             self.objects.delete(path)
 
     def sizes(self, folder: str) -> dict[str, int]:
         """The listing of a folder, by path. It may be outdated, or lack names."""
         sizes: dict[str, int] = {}
-        with self._asking("cannot be listed"):
+        with self._mapping_errors("cannot be listed"):
             for page in self.objects.list(folder, chunk_size=NAMES_AT_ONCE):
                 if all(found["path"] in sizes for found in page):
                     raise OSError("its listing repeats itself")
@@ -106,7 +106,7 @@ class ObjectClient:
         return error.local()
 
     @contextlib.contextmanager
-    def _asking(self, what: str) -> Iterator[None]:
+    def _mapping_errors(self, what: str) -> Iterator[None]:
         try:
             yield
         except (BaseError, OSError) as error:

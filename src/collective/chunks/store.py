@@ -59,11 +59,11 @@ class ChunkStore:
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
         self._lock = threading.RLock()  # of the index and of what is arriving
-        self._moving = threading.RLock()  # taken first: keeps files and index in step while the disk is waited for
+        self._files_lock = threading.RLock()  # taken first: keeps files and index in step while the disk is waited for
         self._index = ChunkIndex()
-        self._arriving: dict[bytes, _Outcome] = {}
-        self._arriving_bytes = 0
-        self._leaving: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
+        self._writes: dict[bytes, _Outcome] = {}
+        self._writing_bytes = 0
+        self._removals: dict[_Outcome, set[bytes]] = {}  # the end of each removal under way, and its chunks
         self._touched: set[bytes] | None = None  # while a folder is listed: the chunks written or removed meanwhile
         self._writers = started_pool(WRITERS, "chunk-writer")
         self._brief_wait = BriefWait()
@@ -152,14 +152,14 @@ class ChunkStore:
         with self._lock:
             if self._closed:
                 raise Unreachable("the storage is closing")
-            for removed, ids in self._leaving.items():
+            for removed, ids in self._removals.items():
                 if id_ in ids:
                     return removed, False
             if self._index.size_of(id_) is not None:
                 return None, False
-            if (arriving := self._arriving.get(id_)) is not None:
+            if (arriving := self._writes.get(id_)) is not None:
                 return arriving, False
-            free_bytes = self._free_bytes(free_on_disk) - self._arriving_bytes
+            free_bytes = self._free_bytes(free_on_disk) - self._writing_bytes
             if size_bytes > free_bytes:
                 hint = self.backend.room_hint
                 raise Full(
@@ -168,16 +168,16 @@ class ChunkStore:
                 )
             ours: _Outcome = Future()
             ours.set_running_or_notify_cancel()  # no cancelled wait may cancel it for all
-            self._arriving[id_] = ours
-            self._arriving_bytes += size_bytes
+            self._writes[id_] = ours
+            self._writing_bytes += size_bytes
             return ours, True
 
     def _settle(self, id_: bytes, size_bytes: int, error: CollectiveError | None) -> None:
         """A write came to its end: the chunk is here, or is not; all who wait are notified."""
         with self._lock:
-            self._note(error)
-            arriving = self._arriving.pop(id_)
-            self._arriving_bytes -= size_bytes
+            self._record_error(error)
+            arriving = self._writes.pop(id_)
+            self._writing_bytes -= size_bytes
             if error is None:
                 self._add(id_, size_bytes)
             self._touch(id_)
@@ -223,7 +223,7 @@ class ChunkStore:
     def keeps(self, id_: bytes, size_bytes: int | None = None) -> bool:
         """As `has`, for a caller who will rely on it: a chunk that is being deleted or set aside does not count."""
         with self._lock:
-            for ids in self._leaving.values():
+            for ids in self._removals.values():
                 if id_ in ids:
                     return False
             return self.has(id_, size_bytes)
@@ -365,7 +365,7 @@ class ChunkStore:
         except OSError as error:
             refusal = disk_error(error, "a stored chunk cannot be read")
             with self._lock:
-                self._note(refusal)
+                self._record_error(refusal)
             if is_shortage(error):
                 raise refusal from error
             self.quarantine(id_, UNREADABLE)
@@ -387,7 +387,7 @@ class ChunkStore:
             errors = [error]
         with self._lock:
             if errors:  # that chunks cannot be read matters most
-                self._note(min(errors, key=lambda error: store_fault(error) == lane_pb2.ONLY_CHANGES))
+                self._record_error(min(errors, key=lambda error: store_fault(error) == lane_pb2.ONLY_CHANGES))
             elif isinstance(self._last_disk_error, Unreachable | Shortage):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
 
@@ -410,7 +410,7 @@ class ChunkStore:
             with self.watch.timed():
                 there = set(self.backend.load(folder))
                 self.backend.ensure_ours()
-            with self._moving, self._lock:
+            with self._files_lock, self._lock:
                 gone = [chunk for chunk in known - there if chunk[0] not in touched]
                 for id_, size_bytes in gone:
                     self._index.remove(id_)
@@ -430,8 +430,8 @@ class ChunkStore:
             self._touched.add(id_)
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
-        with self._moving, self._lock:
-            if id_ not in self._arriving or not self.backend.is_scrubbed:  # else the new file may not be durable yet
+        with self._files_lock, self._lock:
+            if id_ not in self._writes or not self.backend.is_scrubbed:  # else the new file may not be durable yet
                 self._add(id_, size_bytes)
 
     @contextlib.contextmanager
@@ -440,12 +440,12 @@ class ChunkStore:
         removed: _Outcome = Future()
         removed.set_running_or_notify_cancel()
         with self._lock:
-            self._leaving[removed] = set(ids)
+            self._removals[removed] = set(ids)
         try:
             yield
         finally:
             with self._lock:
-                del self._leaving[removed]
+                del self._removals[removed]
             removed.set_result(None)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
@@ -453,7 +453,7 @@ class ChunkStore:
 
         Raises: Full, Misconfigured (the disk does not let it be moved: it stays where it is).
         """
-        with self.removing([id_]), self._moving, self.watch.timed():
+        with self.removing([id_]), self._files_lock, self.watch.timed():
             if not self.has(id_):
                 return
             try:
@@ -472,7 +472,7 @@ class ChunkStore:
             return sum(map(self.watch.timed()(self._delete), ids))
 
     def _delete(self, id_: bytes) -> int:
-        with self._moving:
+        with self._files_lock:
             if not self.has(id_):
                 return 0
             free = self.backend.take_out(id_, size := self.size_of(id_))
@@ -531,7 +531,7 @@ class ChunkStore:
         """What may still be written here, by pledge and reserve. The lock is held."""
         return max(0, min(self._capacity_bytes - self._index.total_bytes, free_on_disk - self._reserve_bytes))
 
-    def _note(self, error: CollectiveError | None) -> None:
+    def _record_error(self, error: CollectiveError | None) -> None:
         """Count what only the disk's owner can mend. The lock is held."""
         if isinstance(error, Shortage) and not isinstance(self._last_disk_error, Shortage | None):
             return  # `look` would forget the disk's own errors with it

@@ -33,7 +33,7 @@ MAX_DISPUTED = 256
 ASK_TIMES = 3
 WAIT_SECONDS = 15.0  # for another's pull, times those who wait: what two send at once is in vain, and seldom sent so …
 MOST_WAITING = 4  # … but no member waits for longer than for so many, for each pull of its feed
-REST_SECONDS = 10.0  # after a pull that broke off, if others wait: enough for two comparisons with them
+DEFER_SECONDS = 10.0  # after a pull that broke off, if others wait: enough for two comparisons with them
 
 MayFollow = Callable[[str, bytes], bool]  # (member domain, feed id)
 
@@ -57,7 +57,7 @@ class Difference(NamedTuple):
 
 
 @dataclass
-class _Turn:
+class _Schedule:
     """Where comparing with one peer stands."""
 
     due: float | None = None
@@ -65,7 +65,7 @@ class _Turn:
     backoff: float = 0.0
     unanswered: int = 0
     difference: tuple[bytes, bytes] | None = None  # the pair of differing summaries seen last
-    look_at: float | None = None  # when the peer gets our summary once more, because of that
+    recheck_at: float | None = None  # when the peer gets our summary once more, because of that
     same: tuple[float, bytes] | None = None  # when the peer's summary was ours, and which
 
     def due_by(self, moment: float) -> None:
@@ -82,9 +82,9 @@ class AntiEntropy:
     heads: dict[bytes, Head] = field(default_factory=dict)
     pulling: dict[str, frozenset[bytes]] = field(default_factory=dict)  # from whom -> feeds
     _claims: dict[str, frozenset[bytes]] = field(default_factory=dict)  # of those, what no other pull has completed
-    _turns: dict[str, _Turn] = field(default_factory=lambda: defaultdict(_Turn))
+    _schedules: dict[str, _Schedule] = field(default_factory=lambda: defaultdict(_Schedule))
     _waiting: dict[str, float] = field(default_factory=dict)  # who has what is being pulled from another -> since when
-    _rests: dict[str, float] = field(default_factory=dict)  # who broke off -> until when others come first
+    _deferred: dict[str, float] = field(default_factory=dict)  # who broke off -> until when others come first
     _disputes: dict[tuple[str, bytes], bytes] = field(default_factory=dict)  # (peer, feed) -> the hash it has there
     _disputed: dict[tuple[bytes, bytes], None] = field(default_factory=lambda: BoundedMap(MAX_DISPUTED))  # fetched
 
@@ -92,50 +92,59 @@ class AntiEntropy:
 
     def want(self, peer: str, now: float) -> None:
         """Compare with a peer as soon as its back-off allows."""
-        turn = self._turns[peer]
-        turn.due, turn.unanswered = max(now, turn.not_before), 0
+        schedule = self._schedules[peer]
+        schedule.due, schedule.unanswered = max(now, schedule.not_before), 0
 
     def due(self) -> float:
         """When the next comparison, or second look, is due."""
-        moments = [moment for turn in self._turns.values() for moment in (turn.due, turn.look_at) if moment is not None]
+        moments = [
+            moment
+            for schedule in self._schedules.values()
+            for moment in (schedule.due, schedule.recheck_at)
+            if moment is not None
+        ]
         return min(moments, default=float("inf"))
 
-    def look_again(self, peer: str, now: float) -> None:
+    def schedule_recheck(self, peer: str, now: float) -> None:
         """A difference was seen once: the peer is to see soon whether it lasts, and not only by the next heartbeat."""
-        turn = self._turns[peer]
-        turn.look_at = turn.look_at or now + self.settings.second_look_seconds
+        schedule = self._schedules[peer]
+        schedule.recheck_at = schedule.recheck_at or now + self.settings.second_look_seconds
 
-    def take_looks(self, now: float) -> list[str]:
+    def take_rechecks(self, now: float) -> list[str]:
         """Whom to tell our summary once more."""
-        peers = [peer for peer, turn in self._turns.items() if turn.look_at is not None and turn.look_at <= now]
+        peers = [
+            peer
+            for peer, schedule in self._schedules.items()
+            if schedule.recheck_at is not None and schedule.recheck_at <= now
+        ]
         for peer in peers:
-            self._turns[peer].look_at = None
+            self._schedules[peer].recheck_at = None
         return peers
 
     def take_due(self, now: float) -> list[str]:
         """With whom to compare now."""
         peers = []
-        for peer, turn in self._turns.items():
-            if turn.due is not None and turn.due <= now:
+        for peer, schedule in self._schedules.items():
+            if schedule.due is not None and schedule.due <= now:
                 peers.append(peer)
                 first, last = self.settings.first_backoff_seconds, self.settings.last_backoff_seconds
-                turn.backoff = min(max(turn.backoff * 2, first), last)
-                turn.not_before = now + turn.backoff
-                turn.unanswered += 1
+                schedule.backoff = min(max(schedule.backoff * 2, first), last)
+                schedule.not_before = now + schedule.backoff
+                schedule.unanswered += 1
                 # the question or its answer may be lost; a peer that never answers is the failure detector's matter
-                retry = turn.unanswered < ASK_TIMES
-                turn.due = max(turn.not_before, now + 2 * self.settings.probe_seconds) if retry else None
+                retry = schedule.unanswered < ASK_TIMES
+                schedule.due = max(schedule.not_before, now + 2 * self.settings.probe_seconds) if retry else None
         return peers
 
     def progressed(self, peer: str) -> None:
         """Something came of it: the next comparison need not wait."""
-        self._turns[peer] = _Turn()
+        self._schedules[peer] = _Schedule()
 
     def forget(self, peer: str) -> None:
         """The peer is not a member any more, or away: nothing is compared until it sends something again."""
-        self._turns.pop(peer, None)
+        self._schedules.pop(peer, None)
         self._waiting.pop(peer, None)
-        self._rests.pop(peer, None)
+        self._deferred.pop(peer, None)
 
     # ------------------------------------------------------------ comparing
 
@@ -152,22 +161,22 @@ class AntiEntropy:
         """Take note of a peer's summary. True when it differs; seen twice the same, or `again` at a second look, it is
         compared: a difference seen once is mostly news on its way.
         """
-        turn = self._turns[peer]
+        schedule = self._schedules[peer]
         if ours == theirs:
             self._waiting.pop(peer, None)
-            self._turns[peer] = _Turn(same=(now, ours))
+            self._schedules[peer] = _Schedule(same=(now, ours))
             return False
-        if again or turn.difference == (ours, theirs):
+        if again or schedule.difference == (ours, theirs):
             self.want(peer, now)
-        turn.difference, turn.same = (ours, theirs), None
+        schedule.difference, schedule.same = (ours, theirs), None
         return True
 
-    def is_level(self, peer: str, ours: bytes, now: float) -> bool:
+    def is_in_sync(self, peer: str, ours: bytes, now: float) -> bool:
         """Whether the peer showed this same summary since the last regular comparison: another would say no more."""
-        turn = self._turns.get(peer)
-        if turn is None or turn.same is None:
+        schedule = self._schedules.get(peer)
+        if schedule is None or schedule.same is None:
             return False
-        since, summary = turn.same
+        since, summary = schedule.same
         return summary == ours and now - since < self.settings.gossip_seconds
 
     def digests(self, peer: str) -> list[Digest]:
@@ -187,8 +196,8 @@ class AntiEntropy:
 
     def compare(self, peer: str, digest: Digest, complete: bool) -> Difference:
         """What is missing on either side. `complete`: what the digest's range does not name, the peer has not."""
-        if turn := self._turns.get(peer):  # it has answered
-            turn.due, turn.unanswered = None, 0
+        if schedule := self._schedules.get(peer):  # it has answered
+            schedule.due, schedule.unanswered = None, 0
         missing_here: list[bytes] = []
         missing_there: list[tuple[bytes, Head]] = []
         theirs = {sent.feed_id: head_of(sent) for sent in digest.heads}
@@ -225,9 +234,9 @@ class AntiEntropy:
         """
         if peer in self.pulling:
             return []
-        if (rested := self._rests.pop(peer, 0.0)) > now and any(other != peer for other in self._waiting):
-            self._rests[peer] = rested
-            self._turns[peer].due_by(rested)
+        if (deferred_until := self._deferred.pop(peer, 0.0)) > now and any(other != peer for other in self._waiting):
+            self._deferred[peer] = deferred_until
+            self._schedules[peer].due_by(deferred_until)
             return []
         free = [feed for feed in feeds if not self.is_pulled(feed)]
         if len(free) < len(feeds):
@@ -237,7 +246,7 @@ class AntiEntropy:
             turns = min(len(self._waiting), MOST_WAITING) if pulls == 1 else MOST_WAITING * pulls
             enough = since + WAIT_SECONDS * turns
             if now < enough:
-                self._turns[peer].due_by(enough)
+                self._schedules[peer].due_by(enough)
             else:
                 free = list(feeds)
         if len(free) == len(feeds):
@@ -255,7 +264,7 @@ class AntiEntropy:
         for other in sorted(self._waiting):
             self.want(other, now)
         if not complete:
-            self._rests[peer] = now + REST_SECONDS
+            self._deferred[peer] = now + DEFER_SECONDS
         feeds = self.pulling.pop(peer, frozenset())
         self._claims.pop(peer, None)
         if complete:

@@ -97,13 +97,13 @@ def divide(ring: Sequence[str], interval: Interval, fanout: int, random: Random)
 
 
 @dataclass
-class FeedNews:
+class FeedUpdate:
     """A feed's newest entries while they are new. `entries` (seq, bytes) are contiguous and end at the head."""
 
     head: Head
     entries: list[tuple[int, bytes]]
     rounds_left: int
-    echoes_left: int  # how many more may say that they have it before it is no longer relayed
+    acks_left: int  # how many more may say that they have it before it is no longer relayed
     overdue_at: float  # until then a follower that lacks them is most likely about to get them
     has_it: set[str] = field(default_factory=set)
     notified: set[str] = field(default_factory=set)  # who was sent a notice of this head
@@ -124,7 +124,7 @@ class Dissemination:
     def __init__(self, settings: GossipSettings, random: Random) -> None:
         self._settings = settings
         self._random = random
-        self.feeds = BoundedMap[bytes, FeedNews](MAX_HOT)
+        self.feeds = BoundedMap[bytes, FeedUpdate](MAX_HOT)
         self.rumours = BoundedMap[Hashable, Rumour](MAX_HOT)
         self.next_round = math.inf
         self._notice_rounds = TokenBucket(STREAM_SECONDS, BURST_ROUNDS)
@@ -132,7 +132,9 @@ class Dissemination:
     def advanced(self, feed: bytes, head: Head, entries: Entries, followers: int, had_it: set[str], now: float) -> None:
         """A feed has new entries here. `followers`: how many live members may have it."""
         rounds = self._rounds(followers)
-        self.feeds[feed] = FeedNews(head, list(entries), 2 * rounds, rounds, now + self._settings.round_seconds, had_it)
+        self.feeds[feed] = FeedUpdate(
+            head, list(entries), 2 * rounds, rounds, now + self._settings.round_seconds, had_it
+        )
         self.next_round = min(self.next_round, now + self._settings.round_seconds)
 
     def spread(self, key: Hashable, payload: Payload, members: int, now: float, had_it: Iterable[str] = ()) -> None:
@@ -152,20 +154,20 @@ class Dissemination:
         """A peer said how far a feed has got there. In answer to a notice: the news are not as new as was thought, or,
         where a member lacks them, not as old. `asked_at`: the earliest that the notice may have been made.
         """
-        news = self.feeds.get(feed)
-        if news is None:
+        update = self.feeds.get(feed)
+        if update is None:
             return
-        if head.place >= news.head.place:
-            news.has_it.add(peer)
-            news.echoes_left -= answer
-        elif answer and peer in news.notified and asked_at >= news.overdue_at:
-            news.echoes_left = self._rounds(len(news.has_it))
+        if head.place >= update.head.place:
+            update.has_it.add(peer)
+            update.acks_left -= answer
+        elif answer and peer in update.notified and asked_at >= update.overdue_at:
+            update.acks_left = self._rounds(len(update.has_it))
             self._notice_rounds = TokenBucket(STREAM_SECONDS, BURST_ROUNDS)
 
     def first_seq(self, feed: bytes) -> int:
         """From where on entries of a feed are at hand; 0 when none are."""
-        news = self.feeds.get(feed)
-        return news.entries[0][0] if news is not None and news.entries else 0
+        update = self.feeds.get(feed)
+        return update.entries[0][0] if update is not None and update.entries else 0
 
     def entries_for(self, peer: str, feed: bytes, seq: int) -> list[tuple[int, bytes]]:
         """The entries at hand that directly follow `seq`, with which a peer answered. None if that was in answer to an
@@ -181,19 +183,19 @@ class Dissemination:
         """One round: (peer -> feeds whose heads to tell, peer -> statements and suspicions to tell)."""
         heads: dict[str, list[bytes]] = {}
         payloads: dict[str, list[Payload]] = {}
-        for feed, news in [] if self._notice_rounds.wait_seconds(now) else list(self.feeds.items()):
-            if news.rounds_left > 0 and news.echoes_left <= 0:
-                news.rounds_left = 0
-            news.rounds_left -= 1
-            if news.rounds_left >= 0:
-                open_ = [peer for peer in followers(feed) if peer not in news.has_it]
+        for feed, update in [] if self._notice_rounds.wait_seconds(now) else list(self.feeds.items()):
+            if update.rounds_left > 0 and update.acks_left <= 0:
+                update.rounds_left = 0
+            update.rounds_left -= 1
+            if update.rounds_left >= 0:
+                open_ = [peer for peer in followers(feed) if peer not in update.has_it]
                 for peer in self._draw(open_):
                     feeds = heads.setdefault(peer, [])
                     if len(feeds) < MOST_PER_ROUND:
                         feeds.append(feed)
                 if not open_:
-                    news.rounds_left = 0
-            elif news.rounds_left < -LINGER_ROUNDS:
+                    update.rounds_left = 0
+            elif update.rounds_left < -LINGER_ROUNDS:
                 del self.feeds[feed]
         if heads:
             self._notice_rounds.take(now)

@@ -117,7 +117,7 @@ class Engine:
         self.statements.retain(self.membership.peers)
         for domain in self.membership.peers:
             if (statement := self.statements.get(domain)) is not None:
-                self._believe(statement, now)
+                self._apply_statement(statement, now)
         # a member that lost its counters begins above them by its clock; if that went back, the others correct it
         first = self.statements.incarnation + 1 if known else max(1, int(self.statements.wall()))
         self.statements.state_myself(UPDATE if known else JOIN, first)
@@ -225,9 +225,9 @@ class Engine:
             self._next_gossip = now + self.settings.gossip_seconds
             if live := self.membership.live():
                 peer = self._random.choice(live)
-                if not self.entropy.is_level(peer, self._summary(peer), now):
+                if not self.entropy.is_in_sync(peer, self._summary(peer), now):
                     self.entropy.want(peer, now)
-        for peer in self.entropy.take_looks(now):
+        for peer in self.entropy.take_rechecks(now):
             if peer in self.membership.peers:
                 # beside a probe's answer it would not count as a second look
                 self._batch.to(peer, single="probe", answer=True).summary = self._summary(peer)
@@ -299,7 +299,7 @@ class Engine:
             return
         self._peer(verified.domain, now)
         self.statements.keep(verified)
-        self._believe(verified, now)
+        self._apply_statement(verified, now)
         self._spread(verified, now, had_it=(peer.domain, verified.domain))
 
     def _peer(self, domain: str, now: float) -> Peer:
@@ -309,7 +309,7 @@ class Engine:
             self.membership.set_member_list([*self.membership.peers, domain], now)
         return self.membership.peers[domain]
 
-    def _believe(self, verified: VerifiedMessage, now: float) -> None:
+    def _apply_statement(self, verified: VerifiedMessage, now: float) -> None:
         message = verified.message
         if message.type == LEAVE:
             self._carry_out(self.membership.left(verified.domain, message.incarnation, now), now)
@@ -342,7 +342,7 @@ class Engine:
     def _take_push(self, peer: Peer, push: Push, answer: bool, now: float) -> None:
         feed, head = push.head.feed_id, head_of(push.head)
         interval = Interval(push.after, push.up_to)
-        epoch, seq = here = self._here(feed)
+        epoch, seq = here = self._own_place(feed)
         if head.place <= here and feed in self.dissemination.feeds:
             self._pass_on(feed, interval, peer.domain)  # it came another way before
         if head.place <= here or not self._may_follow(self.own, feed):
@@ -372,7 +372,7 @@ class Engine:
             return
         self.dissemination.note_answer(peer.domain, feed, head, answer, now - 2 * peer.round_trip_seconds)
         peer.known[feed] = max(peer.known.get(feed, NOWHERE), head.place)
-        here = self._here(feed)
+        here = self._own_place(feed)
         if head.place > here:
             follow = here[0] in (0, head.epoch_number) and 0 < notice.first_seq <= here[1] + 1
             if not follow or answer:
@@ -398,8 +398,8 @@ class Engine:
 
     def _take_summary(self, peer: Peer, message: GossipMessage, now: float) -> None:
         ours = self._summary(peer.domain)
-        second_look = message.answer and not message.HasField("probe")
-        if not self.entropy.differs(peer.domain, ours, message.summary, now, again=second_look):
+        is_recheck = message.answer and not message.HasField("probe")
+        if not self.entropy.differs(peer.domain, ours, message.summary, now, again=is_recheck):
             peer.known = self.entropy.known_all(peer.domain)
             peer.compared = True
             if message.compare:
@@ -410,7 +410,7 @@ class Engine:
                     digest.stamps.extend(self.statements.stamps())
                 self._batch.to(peer.domain, digest, single="digest").digest.CopyFrom(digest)
         elif not message.answer:
-            self.entropy.look_again(peer.domain, now)
+            self.entropy.schedule_recheck(peer.domain, now)
 
     def _take_digest(self, peer: Peer, message: GossipMessage, now: float) -> None:
         digest, complete = message.digest, not message.answer
@@ -423,7 +423,7 @@ class Engine:
         for feed in {feed for feed, _ in difference.missing_there} - {sent.feed_id for sent in digest.heads}:
             peer.known.pop(feed, None)  # it was lost there with a database
         missing = self.entropy.with_other_digests(difference.missing_here, peer.known)
-        self._pull(peer.domain, [feed for feed in missing if not self._is_handed(feed)], now)
+        self._pull(peer.domain, [feed for feed in missing if not self._is_delivering(feed)], now)
         newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
         for domain in sorted({*newer, *digest.wanted}):
             if (statement := self.statements.get(domain)) is not None:
@@ -492,8 +492,8 @@ class Engine:
         head = self.entropy.heads.get(feed, NO_HEAD)
         notice = Notice(head=feed_head(feed, head), first_seq=self.dissemination.first_seq(feed))
         self._batch.to(peer, notice, answer=answer).notices.append(notice)
-        if not answer and (news := self.dissemination.feeds.get(feed)):
-            news.notified.add(peer)
+        if not answer and (update := self.dissemination.feeds.get(feed)):
+            update.notified.add(peer)
 
     def _add_statement(self, peer: str, statement: VerifiedMessage) -> None:
         signed = SignedGossip.FromString(statement.raw)
@@ -505,13 +505,13 @@ class Engine:
             self._effects.append(Pull(peer, tuple(free)))
         return bool(free)
 
-    def _here(self, feed: bytes) -> Place:
+    def _own_place(self, feed: bytes) -> Place:
         """How far a feed has got, what is on its way to the catalogue included; what is being pulled may never come."""
         head = self.entropy.heads.get(feed)
-        handed = self._arriving[feed].place if self._is_handed(feed) else NOWHERE
-        return max(head.place if head else NOWHERE, handed)
+        delivering = self._arriving[feed].place if self._is_delivering(feed) else NOWHERE
+        return max(head.place if head else NOWHERE, delivering)
 
-    def _is_handed(self, feed: bytes) -> bool:
+    def _is_delivering(self, feed: bytes) -> bool:
         """Whether entries of a feed are on their way to the catalogue."""
         arriving = self._arriving.get(feed)
         return arriving is not None and not arriving.pulled
@@ -525,10 +525,10 @@ class Engine:
     def _signed(self, peer: str, message: GossipMessage) -> bytes:
         if message.summary and peer in self._busy:
             message.summary = self._summary(peer)  # one that has waited could show the peer as caught up
-        thought = self.membership.peers.get(peer)
-        if thought is not None and thought.state in (State.SUSPECT, State.DEAD) and thought.incarnation:
+        recipient = self.membership.peers.get(peer)
+        if recipient is not None and recipient.state in (State.SUSPECT, State.DEAD) and recipient.incarnation:
             # it is the first that should know what is thought of it
-            message.suspicions.add(member=peer, incarnation=thought.incarnation, accusers=[self.own])
+            message.suspicions.add(member=peer, incarnation=recipient.incarnation, accusers=[self.own])
         if peer in self._introduce or not self.membership.is_live(peer):
             message.certificates.extend(self.statements.own.certificates)
             self._introduce.discard(peer)

@@ -65,7 +65,7 @@ class Peer:
     round_trip_seconds: float = 0.0  # of the last call to it
     accusers: set[str] = field(default_factory=set)
     suspected_at: float = 0.0
-    look_at: float = 0.0  # the next second look, or the next dialling
+    probe_at: float = 0.0  # the next second look, or the next dialling
     window: ReplayWindow = field(default_factory=ReplayWindow)
     known: dict[bytes, Place] = field(default_factory=dict)
     compared: bool = False  # whether heads were ever compared with it
@@ -115,8 +115,8 @@ class Membership:
         self._settings = settings
         self._random = random
         self._probes: dict[int, _Probe] = {}
-        self._turns: list[str] = []
-        self._looked_at: set[str] = set()  # all but the alive: they are suspected or dialled
+        self._probe_order: list[str] = []
+        self._not_alive: set[str] = set()  # all but the alive: they are suspected or dialled
         self._next_heartbeat = math.inf
         self._probed_at = math.inf
         self._ring: list[str] | None = None
@@ -132,11 +132,11 @@ class Membership:
         wanted = set(domains) - {self.own}
         for domain in self.peers.keys() - wanted:
             del self.peers[domain]
-            self._looked_at.discard(domain)
+            self._not_alive.discard(domain)
         for domain in sorted(wanted - self.peers.keys()):
             pauses = Backoff(self._settings.first_backoff_seconds, self._settings.last_backoff_seconds)
-            self.peers[domain] = Peer(domain, pauses, suspected_at=now, look_at=now)
-            self._looked_at.add(domain)
+            self.peers[domain] = Peer(domain, pauses, suspected_at=now, probe_at=now)
+            self._not_alive.add(domain)
         self._ring = None
 
     def live(self) -> list[str]:
@@ -171,7 +171,7 @@ class Membership:
         peer.incarnation = incarnation
         if peer.state in REACHABLE:
             return self._become(peer, State.ALIVE, now)
-        peer.look_at = now  # dial it now: it reached a member
+        peer.probe_at = now  # dial it now: it reached a member
         return self._become(peer, State.UNKNOWN, now) if peer.state is State.LEFT else []
 
     def left(self, domain: str, incarnation: int, now: float) -> list[Action]:
@@ -239,10 +239,10 @@ class Membership:
     def due(self) -> float:
         """When `tick` has something to do next."""
         moments = [probe.due for probe in self._probes.values()]
-        for domain in self._looked_at:
+        for domain in self._not_alive:
             peer = self.peers[domain]
             if peer.state is not State.LEFT:
-                moments.append(peer.look_at)
+                moments.append(peer.probe_at)
             if peer.state in (State.SUSPECT, State.UNKNOWN):
                 moments.append(self._deadline(peer))
         return min([self._next_heartbeat, *moments])
@@ -254,20 +254,20 @@ class Membership:
             actions += self._heartbeat(now)
         for nonce, probe in list(self._probes.items()):
             if now >= probe.due:
-                actions += self._silent(nonce, probe, now)
+                actions += self._probe_timed_out(nonce, probe, now)
         dials = 0
-        for domain in self._random.sample(sorted(self._looked_at), len(self._looked_at)):
+        for domain in self._random.sample(sorted(self._not_alive), len(self._not_alive)):
             peer = self.peers[domain]
             if peer.state in (State.SUSPECT, State.UNKNOWN) and now >= self._deadline(peer):
                 actions += self._become(peer, State.DEAD, now)
-            if peer.state is State.LEFT or now < peer.look_at or dials >= DIALS_AT_ONCE:
+            if peer.state is State.LEFT or now < peer.probe_at or dials >= DIALS_AT_ONCE:
                 continue
             dials += 1
             actions.append(self._probe(domain, now, counts=False))
             if peer.state is State.SUSPECT:
-                peer.look_at = now + self._settings.second_look_seconds
+                peer.probe_at = now + self._settings.second_look_seconds
             else:
-                peer.look_at = now + peer.backoff.next() * self._random.uniform(0.8, 1.0)
+                peer.probe_at = now + peer.backoff.next() * self._random.uniform(0.8, 1.0)
         return actions
 
     def _heartbeat(self, now: float) -> list[Action]:
@@ -311,9 +311,9 @@ class Membership:
         following = next((domain for domain in ring if domain > self.own), ring[0])
         targets = [following]
         while len(targets) < min(self._settings.fanout, len(ring)):
-            if not self._turns:
-                self._turns = self._random.sample(ring, len(ring))
-            drawn = self._turns.pop()
+            if not self._probe_order:
+                self._probe_order = self._random.sample(ring, len(ring))
+            drawn = self._probe_order.pop()
             if drawn not in targets and self.is_live(drawn):
                 targets.append(drawn)
         return targets
@@ -327,7 +327,7 @@ class Membership:
         self._probes[nonce] = _Probe(target, now + wait, counts, asker=asker, asker_nonce=asker_nonce)
         return SendProbe(target, Probe.PING, nonce)
 
-    def _silent(self, nonce: int, probe: _Probe, now: float) -> list[Action]:
+    def _probe_timed_out(self, nonce: int, probe: _Probe, now: float) -> list[Action]:
         peer = self.peers.get(probe.target)
         if peer is None or not probe.counts or peer.state is not State.ALIVE:
             del self._probes[nonce]
@@ -348,7 +348,7 @@ class Membership:
     def _suspect(self, peer: Peer, accusers: Iterable[str], now: float) -> list[Action]:
         peer.accusers = set(accusers)
         peer.suspected_at = now
-        peer.look_at = now + self._settings.second_look_seconds
+        peer.probe_at = now + self._settings.second_look_seconds
         return self._become(peer, State.SUSPECT, now)
 
     def _deadline(self, peer: Peer) -> float:
@@ -368,11 +368,11 @@ class Membership:
         old, peer.state = peer.state, state
         if state is State.ALIVE:
             peer.accusers.clear()
-            self._looked_at.discard(peer.domain)
+            self._not_alive.discard(peer.domain)
         else:
-            self._looked_at.add(peer.domain)
+            self._not_alive.add(peer.domain)
         if state is State.DEAD:
-            peer.look_at = now
+            peer.probe_at = now
         if state is State.UNKNOWN:
             peer.suspected_at = now
         self._ring = None

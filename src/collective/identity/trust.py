@@ -167,7 +167,7 @@ class TrustStore:
         policy, key = self._policy, fingerprint(leaf)
         verdict = policy.verdicts.get(key)
         if verdict is None or not verdict[1] <= now < verdict[2]:
-            verdict = self._judge(policy, leaf, intermediates, now)
+            verdict = self._verify_uncached(policy, leaf, intermediates, now)
             if len(policy.verdicts) >= CACHE_ENTRIES:
                 policy.verdicts.clear()
             policy.verdicts[key] = verdict
@@ -177,7 +177,7 @@ class TrustStore:
             raise Refused(f"{identity.address} is a {identity.kind}, this is for a {allowed}")
         return identity
 
-    def _judge(
+    def _verify_uncached(
         self, policy: _Policy, leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], now: float
     ) -> _Verdict:
         if len(intermediates) > MAX_INTERMEDIATES:

@@ -66,7 +66,7 @@ class Acceptor:
     def take(self, arrived: socket.socket, address: str) -> None:
         """Begin the handshake on a connection, as if it had been accepted from that address."""
         network = network_of(address)
-        self._make_room(network)
+        self._evict_oldest(network)
         task = self._tasks.start(self._run(arrived, address))
         self._greetings.setdefault(network, {})[task] = None
 
@@ -77,7 +77,7 @@ class Acceptor:
 
         task.add_done_callback(ended)
 
-    def _make_room(self, network: str) -> None:
+    def _evict_oldest(self, network: str) -> None:
         """End the oldest greeting where there are too many; it leaves the list now, its task soon."""
         group = self._greetings.get(network, {})
         if len(group) < GREETINGS_OF_ONE_NETWORK:

@@ -102,7 +102,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._silence = SilenceWatch(
             self._outgoing, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
         )
-        self._trust_watch = TrustWatch(side.trust, self._rejudge)
+        self._trust_watch = TrustWatch(side.trust, self._recheck_trust)
 
         # What becomes known, in this order.
         self._transport: asyncio.Transport | None = None  # from the handshake until it has ended
@@ -270,7 +270,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._silence.socket = self._transport.get_extra_info("socket")
         self._queue.attach(self._transport.write)
-        self._restart_timer(self._side.limits.greeting_seconds, self._greeting_late)
+        self._restart_timer(self._side.limits.greeting_seconds, self._greeting_timed_out)
         try:
             self._chain = peer_chain(transport.get_extra_info("ssl_object"))
             if self._chain is None:
@@ -320,7 +320,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self.was_closed_by_peer = was_open and (exc is None or isinstance(exc, ConnectionError))
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
         self._transport = None  # with what TLS reads into: 256 KiB
-        self._reader.let_go()
+        self._reader.release()
         self._queue.detach()
         self._incoming.close()
         if self._timer is not None:
@@ -340,7 +340,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     # ------------------------------------------------------------ trust and time
 
-    def _rejudge(self) -> None:
+    def _recheck_trust(self) -> None:
         """Close the connection when the peer is no longer trusted."""
         if self._chain is None or self._reason is not None:
             return
@@ -355,12 +355,12 @@ class DataConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
         self._timer = self._loop.call_later(seconds, action)
 
-    def _greeting_late(self) -> None:
+    def _greeting_timed_out(self) -> None:
         self.abort(Unreachable(f"{self._who()} did not greet in time"))
 
     def _check(self) -> None:
         """Periodically: is the peer still trusted (certificates expire), does it still receive and send?"""
-        self._rejudge()
+        self._recheck_trust()
         if self._reason is not None:
             return
         now, limits = self._loop.time(), self._side.limits
@@ -387,18 +387,18 @@ class DataConnection(asyncio.BufferedProtocol):
             return self._outgoing.body_destination(header)
         if header.kind != FrameKind.REQUEST:
             raise Corrupt("a body where none belongs")
-        destination = self._incoming.body_destination(header, self._go_on, self.heard_at)
+        destination = self._incoming.body_destination(header, self._memory_granted, self.heard_at)
         if destination is None:
             assert self._transport is not None
             self._transport.pause_reading()
         return destination
 
-    def _go_on(self) -> None:
+    def _memory_granted(self) -> None:
         """There is memory for the body that waits."""
         self.heard_at = self._loop.time()
-        self._loop.call_soon(self._read_on)
+        self._loop.call_soon(self._resume_reading)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self._transport is not None and self._reason is None:
             self.buffer_updated(0)
             if self._incoming.share is None or not self._incoming.share.is_waiting:  # else the next body waits

@@ -87,7 +87,7 @@ class FrameReader:
     """Bytes in by `get_buffer` and `buffer_updated`, frames out to the receiver, in order.
 
     Starts in greeting mode (small heads, no bodies); `end_greeting` lifts that to the connection's limits. After an
-    exception the reader must not be used again. Its memory is there from the first bytes until `let_go`: what refers to
+    exception the reader must not be used again. Its memory is there from the first bytes until `release`: what refers to
     a connection that has ended, or never came about, refers to little.
     """
 
@@ -132,7 +132,7 @@ class FrameReader:
             wanted = max(wanted, self._header.head_bytes - (self._end - self._start))
         return self._buffer[self._end : self._end + wanted]
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """No more bytes will come."""
         self._buffer = _EMPTY
         self._destination = None

@@ -36,7 +36,7 @@ SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any
 LEAST_BYTES_PER_SECOND = 8 * KIB  # that extend a timeout: 1 Mbit/s, shared by fifteen connections
 MOST_EXTRA_SECONDS = 600.0  # the 16 MiB of answers that a server queues, at a quarter of a megabit per second
 TLS_RECORD_BYTES = 16 * KIB
-LOOK_SECONDS = 0.25  # at a call that outlasts its timeout
+RECHECK_SECONDS = 0.25  # at a call that outlasts its timeout
 
 
 @dataclass(frozen=True)
@@ -85,10 +85,10 @@ class Call:
     timer: asyncio.TimerHandle | None = None
 
     def fail(self, error: CollectiveError) -> None:
-        if (receiver := self.let_go()) is not None:
+        if (receiver := self.release()) is not None:
             receiver.failed(error)
 
-    def let_go(self) -> Receiver | None:
+    def release(self) -> Receiver | None:
         """Stop writing to the caller's memory, and discard the rest of the reply. Returns who still waited."""
         receiver, self.receiver, self.into = self.receiver, None, None
         if self.destination is not None:
@@ -107,7 +107,7 @@ class OutgoingCalls:
         self._ids = itertools.count(1)
         self._window = Window(CALLS_IN_FLIGHT - 1)  # and a ping
         self._ping_id = 0  # on its way, else 0
-        self._asked: dict[int, Call] = {}
+        self._pending: dict[int, Call] = {}
         self._given_up: dict[int, Call] = {}
         self._short_memory = memoryview(b"")
         self._answered_id = 0  # the last
@@ -122,12 +122,12 @@ class OutgoingCalls:
 
     @property
     def is_idle(self) -> bool:
-        return not self._asked and not self._given_up
+        return not self._pending and not self._given_up
 
     @property
     def has_long_request(self) -> bool:
         """Whether one of several TLS records waits for its answer."""
-        return any(call.size_bytes > TLS_RECORD_BYTES for call in self._asked.values())
+        return any(call.size_bytes > TLS_RECORD_BYTES for call in self._pending.values())
 
     async def call(
         self,
@@ -147,13 +147,13 @@ class OutgoingCalls:
                 async with asyncio.timeout_at(deadline):
                     await self._window.enter(size)
             except TimeoutError:
-                raise self._late(timeout_seconds) from None
+                raise self._timeout_error(timeout_seconds) from None
         if self._failure is not None:
             self._window.leave(size)
             raise self._failure.bare()
         self._sent_bytes = size if self.is_idle else self._sent_bytes + size
         call_id, awaited = self._next_id(), _Awaited(self._loop.create_future())
-        call = self._asked[call_id] = Call(call_id, awaited, into, size, stays)
+        call = self._pending[call_id] = Call(call_id, awaited, into, size, stays)
         self.last_was_short = False
         call.frame = self._queue.send(FrameKind.REQUEST, method, call_id, head, views)
         call.timer = self._loop.call_at(deadline, self._time_out, call, deadline, timeout_seconds, self._body_bytes)
@@ -168,11 +168,11 @@ class OutgoingCalls:
         later_id = later_id or self._next_id()
         extra_seconds = min((self._body_bytes - bytes_before) / LEAST_BYTES_PER_SECOND, MOST_EXTRA_SECONDS)
         left = min(deadline + extra_seconds, self._body_at + seconds) - self._loop.time()
-        if left < LOOK_SECONDS or self._answered_id > later_id:
-            call.fail(self._late(seconds))
+        if left < RECHECK_SECONDS or self._answered_id > later_id:
+            call.fail(self._timeout_error(seconds))
         else:
             again = call, deadline, seconds, bytes_before, later_id
-            call.timer = self._loop.call_later(LOOK_SECONDS, self._time_out, *again)
+            call.timer = self._loop.call_later(RECHECK_SECONDS, self._time_out, *again)
 
     def note_progress(self, body_bytes: int, now: float) -> None:
         """So many more bytes of bodies have arrived, here or at the other side."""
@@ -200,7 +200,7 @@ class OutgoingCalls:
         if not self._short_memory:  # one for all: bodies arrive one after the other
             self._short_memory = memoryview(bytearray(SHORT_ANSWER_BYTES))
         call_id = self._next_id()
-        call = self._asked[call_id] = Call(call_id, answer, self._short_memory, len(body))
+        call = self._pending[call_id] = Call(call_id, answer, self._short_memory, len(body))
         self.last_was_short = True
         if self._queue.is_free:
             front = pack_header(FrameKind.REQUEST, DATA_PROTOCOL.newest, method, call_id, len(head), len(body))
@@ -211,8 +211,8 @@ class OutgoingCalls:
 
     def give_up(self, call: Call) -> None:
         """The caller has the answer, or has given it up."""
-        call.let_go()
-        if self._asked.pop(call.call_id, None) is None:
+        call.release()
+        if self._pending.pop(call.call_id, None) is None:
             return
         if (call.frame is not None and self._queue.give_up(call.frame)) or self._failure is not None:
             self._window.leave(call.size_bytes)
@@ -228,18 +228,18 @@ class OutgoingCalls:
 
     def let_leave(self) -> None:
         """The connection is silent: end the calls that do not stay."""
-        for call in [call for call in self._asked.values() if not call.stays]:
+        for call in [call for call in self._pending.values() if not call.stays]:
             call.fail(Unreachable(f"nothing comes from {self._who()}"))
 
     def _next_id(self) -> int:
         while True:
             call_id = next(self._ids) & 0xFFFFFFFF
-            if call_id and call_id != self._ping_id and call_id not in self._asked and call_id not in self._given_up:
+            if call_id and call_id != self._ping_id and call_id not in self._pending and call_id not in self._given_up:
                 return call_id
 
     def body_destination(self, header: FrameHeader) -> Destination:
         """Where the body of a reply goes: the asker's memory, fresh memory, nowhere when it is not wanted."""
-        call = self._asked.get(header.call_id)
+        call = self._pending.get(header.call_id)
         if call is None or call.receiver is None:
             return Destination(None)
         if call.into is None:
@@ -260,7 +260,7 @@ class OutgoingCalls:
             if not self.knows_ping.done():
                 self.knows_ping.set_result(header.kind == FrameKind.REPLY)
             return
-        call = self._asked.pop(header.call_id, None) or self._given_up.pop(header.call_id, None)
+        call = self._pending.pop(header.call_id, None) or self._given_up.pop(header.call_id, None)
         if call is None:
             raise Corrupt("an answer to nothing that was asked")
         if call.frame is not None and call.frame.views:  # answered unread: the caller will use its memory again
@@ -268,13 +268,13 @@ class OutgoingCalls:
         self._window.leave(call.size_bytes)
         if header.kind == FrameKind.ERROR:
             call.fail(remote_error(head))
-        elif (receiver := call.let_go()) is not None:
+        elif (receiver := call.release()) is not None:
             receiver.arrived(head, memoryview(b"") if body is None else body)
 
     def fail_all(self, reason: CollectiveError) -> None:
         """The connection has ended: all calls fail, also those that wait for the window."""
         self._failure = reason
-        for call in list(self._asked.values()):
+        for call in list(self._pending.values()):
             call.fail(reason.bare())
         self._given_up.clear()
         self._short_memory = memoryview(b"")  # open and cached files keep closed connections
@@ -282,7 +282,7 @@ class OutgoingCalls:
         if not self.knows_ping.done():
             self.knows_ping.set_result(False)
 
-    def _late(self, timeout_seconds: float) -> Unreachable:
+    def _timeout_error(self, timeout_seconds: float) -> Unreachable:
         return Unreachable(f"{self._who()} did not answer within {round(timeout_seconds, 2):g} s")
 
 

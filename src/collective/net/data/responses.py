@@ -102,7 +102,7 @@ class IncomingCalls:
         self._requests: dict[int, asyncio.Task[None] | None] = {}  # until answered; -> its handler, if any
         self._request_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._lent: dict[asyncio.Task[None], mmap.mmap] = {}  # memory of running handlers
+        self._handler_buffers: dict[asyncio.Task[None], mmap.mmap] = {}  # memory of running handlers
         self._backlog_fell = asyncio.Event()
         self._closed = False
         self.share: ConnectionShare | None = None
@@ -233,12 +233,12 @@ class IncomingCalls:
         task = asyncio.current_task()
         assert task is not None
         while True:
-            taken = sum(map(len, self._lent.values())) + self._queue.backlog_bytes
+            taken = sum(map(len, self._handler_buffers.values())) + self._queue.backlog_bytes
             if not taken or taken + size_bytes <= REPLY_BACKLOG_BYTES:
                 break
             self._backlog_fell.clear()
             await self._backlog_fell.wait()
-        buffer = self._lent[task] = self._memory.take(size_bytes)
+        buffer = self._handler_buffers[task] = self._memory.take(size_bytes)
         return memoryview(buffer)[:size_bytes]
 
     def close(self) -> None:
@@ -267,7 +267,7 @@ class IncomingCalls:
             self._fail(header, unexpected_error(error))
         else:
             task = asyncio.current_task()
-            self._reply(FrameKind.REPLY, header, reply_head, views, self._lent.get(task) if task else None)
+            self._reply(FrameKind.REPLY, header, reply_head, views, self._handler_buffers.get(task) if task else None)
 
     async def _handle(self, request: _Request) -> tuple[bytes, list[memoryview]]:
         method = request.header.method
@@ -288,7 +288,7 @@ class IncomingCalls:
     def _handler_ended(self, header: FrameHeader, task: asyncio.Task[None]) -> None:
         """Answer also when the handler was cancelled, perhaps before its first step."""
         self._tasks.discard(task)
-        if self._lent.pop(task, None) is not None:
+        if self._handler_buffers.pop(task, None) is not None:
             self._backlog_fell.set()
         if task.cancelled():
             self._fail(header, Unreachable("the call was given up"))

@@ -72,7 +72,7 @@ class _Record:
     latency_seconds: float | None = None
     failures: int = 0
     answers: int = 0  # in a row, while it was tried beside the one in use
-    rests_until: float = -math.inf
+    backoff_until: float = -math.inf
     try_at: float = -math.inf
     faltered_at: float = -math.inf
     works: bool | None = None  # whether it answered the last time
@@ -97,10 +97,10 @@ class PathChoice:
     def order(self, paths: Iterable[Path], now: float, blocked: Container[str] = ()) -> list[Path]:
         """The paths to dial, the best first: that in use, others that are not known to fail, those that rest.
         None is of a `blocked` kind."""
-        ranked = self._take(paths, blocked)
+        ranked = self._set_paths(paths, blocked)
         if self._is_away():
             return ranked
-        return sorted(ranked, key=lambda path: (path.place != self._used, self._record(path.place).rests_until > now))
+        return sorted(ranked, key=lambda path: (path.place != self._used, self._record(path.place).backoff_until > now))
 
     def answered(self, place: str, now: float, latency_seconds: float | None = None) -> None:
         """A verified answer came over this path. It is used from now on, unless another one is. An indirect one
@@ -119,7 +119,7 @@ class PathChoice:
             return
         if used is not None and (used.kind in ADDRESS_KINDS or record.failures or path.rank >= used.rank):
             return
-        record.rests_until = -math.inf
+        record.backoff_until = -math.inf
         self._use(place, now)
 
     def failed(self, place: str, now: float) -> None:
@@ -128,11 +128,11 @@ class PathChoice:
             self._end_use(now)
         record = self._record(place)
         record.answers, record.faltered_at, record.works = 0, -math.inf, False
-        if record.rests_until > now:
+        if record.backoff_until > now:
             return
         wait = min(TRY_AGAIN_SECONDS * 2.0 ** min(record.failures, 30), LAST_TRY_SECONDS)
         record.failures += 1
-        record.rests_until = record.try_at = now + wait * (1 + SPREAD * self._random.random())
+        record.backoff_until = record.try_at = now + wait * (1 + SPREAD * self._random.random())
 
     def faltered(self, place: str, now: float) -> bool:
         """The path was silent for a moment and works again. True when that happens so often that it counts as a
@@ -167,7 +167,7 @@ class PathChoice:
         self.answered(place, now, latency_seconds)
         record = self._record(place)
         record.answers += 1
-        record.rests_until = -math.inf
+        record.backoff_until = -math.inf
         record.try_at = now + TRY_AGAIN_SECONDS
         if record.answers >= ANSWERS_TO_RETURN:
             self._use(place, now)
@@ -178,12 +178,12 @@ class PathChoice:
         views = []
         for path in self._paths:
             record = self._records.get(path.place, _Record())
-            rests = max(0.0, record.rests_until - now)
+            rests = max(0.0, record.backoff_until - now)
             in_use = path.place == self._used
             views.append(PathView(path, in_use, record.latency_seconds, record.failures, rests, record.works))
         return views
 
-    def _take(self, paths: Iterable[Path], blocked: Container[str]) -> list[Path]:
+    def _set_paths(self, paths: Iterable[Path], blocked: Container[str]) -> list[Path]:
         by_place: dict[str, Path] = {}
         for path in paths:
             by_place.setdefault(path.place, path)

@@ -38,19 +38,19 @@ class PathTable:
     is_current: Callable[[str], bool] = lambda domain: False
     on_lost: list[Callable[[str], None]] = field(default_factory=list)
     connector: Connector = field(default_factory=Connector)
-    _ways: dict[str, PeerPaths] = field(default_factory=dict)
+    _by_peer: dict[str, PeerPaths] = field(default_factory=dict)
     _kinds: dict[str, tuple[float, Mapping[str, tuple[str, int]]]] = field(default_factory=dict)
 
     def to(self, peer: FederatedAddress) -> PeerPaths:
         """The paths to a component."""
         key = str(peer)
-        if key not in self._ways:
-            self._ways[key] = PeerPaths(self, peer, PathChoice(self.random, self.rules))
-        return self._ways[key]
+        if key not in self._by_peer:
+            self._by_peer[key] = PeerPaths(self, peer, PathChoice(self.random, self.rules))
+        return self._by_peer[key]
 
     def to_address(self, address: str) -> PeerPaths:
         """As `to`. A known address is not parsed: that takes longer than all else that a read needs of the pool."""
-        return self._ways.get(address) or self.to(parse_address(address))
+        return self._by_peer.get(address) or self.to(parse_address(address))
 
     def is_last_resort(self, peer: FederatedAddress) -> bool:
         """Whether nothing else is tried when no data connection to the component opens. A node has its coordinator to
@@ -68,22 +68,22 @@ class PathTable:
 
     def lost(self, domain: str) -> None:
         """Tell all who want to know that a connection to this member is gone."""
-        for tell in self.on_lost:
-            tell(domain)
+        for callback in self.on_lost:
+            callback(domain)
 
     def network_changed(self) -> None:
         """This machine has other addresses than before."""
-        for ways in self._ways.values():
-            ways.choice.forgive()
+        for peer_paths in self._by_peer.values():
+            peer_paths.choice.forgive()
 
     def to_members(self) -> list[tuple[str, PathView]]:
         """(member domain, path) for every path to a coordinator that was called so far."""
-        coordinators = [ways for ways in self.all() if ways.peer.local_part == "coord"]
-        return [(ways.peer.domain, view) for ways in coordinators for view in ways.view()]
+        coordinators = [peer_paths for peer_paths in self.all() if peer_paths.peer.local_part == "coord"]
+        return [(peer_paths.peer.domain, view) for peer_paths in coordinators for view in peer_paths.view()]
 
     def all(self) -> list[PeerPaths]:
         """Every component that was dialled so far."""
-        return list(self._ways.values())
+        return list(self._by_peer.values())
 
 
 @dataclass(frozen=True)

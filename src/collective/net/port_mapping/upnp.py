@@ -86,7 +86,7 @@ def reply(request: dict[str, Any]) -> dict[str, Any]:
         service = connected_service(wan_services(url))
         if not lifetime:
             for internal, external in request["ports"]:
-                if _leads_to(service, external) == (own, internal):
+                if _mapping_of(service, external) == (own, internal):
                     service.call("DeletePortMapping", **_port(external))
             return {"opened": []}
         opened = _open_all(service, own, request["ports"], lifetime)
@@ -117,7 +117,7 @@ def _open_all(service: WanService, own: str, ports: list[list[int]], lifetime: i
 def _open(service: WanService, own: str, internal: int, external: int, lifetime: int) -> tuple[int, int]:
     """The external port, and for how long, 0 for good. One that leads to another machine or program is left to it."""
     for _ in range(TRIES):
-        if _leads_to(service, external) in (None, (own, internal)):
+        if _mapping_of(service, external) in (None, (own, internal)):
             try:
                 return external, _add(service, own, internal, external, lifetime)
             except IgdError as error:
@@ -146,7 +146,7 @@ def _add(service: WanService, own: str, internal: int, external: int, lifetime: 
     return lifetime
 
 
-def _leads_to(service: WanService, external: int) -> tuple[str, int] | None:
+def _mapping_of(service: WanService, external: int) -> tuple[str, int] | None:
     """The machine and port behind an external port; None when it is free, or the router does not say."""
     try:
         found = service.call("GetSpecificPortMappingEntry", **_port(external))

@@ -108,13 +108,13 @@ async def call_unary(
     try:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         async with asyncio.timeout(timeout_seconds):  # gRPC's own deadlines may end later (`quiet_threads`)
-            reply = await call(request.SerializeToString(), timeout=timeout_seconds, metadata=_spoken())
+            reply = await call(request.SerializeToString(), timeout=timeout_seconds, metadata=_version_metadata())
     except TimeoutError:
         failure: CollectiveError = NoAnswer(f"{who} did not answer in time")
     except grpc.aio.AioRpcError as error:
         failure = _error_of(error, who)
     except asyncio.CancelledError:
-        _raise_if_cut(who)
+        _raise_if_channel_closed(who)
         raise
     except grpc.aio.UsageError as error:
         raise Unreachable(f"the channel to {who} was closed") from error
@@ -130,7 +130,7 @@ async def call_stream(
 ) -> AsyncGenerator[Reply, None]:
     try:
         begin: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
-        call = begin(request.SerializeToString(), metadata=_spoken())
+        call = begin(request.SerializeToString(), metadata=_version_metadata())
     except grpc.aio.UsageError as error:
         raise Unreachable(f"the channel to {who} was closed") from error
     try:
@@ -139,7 +139,7 @@ async def call_stream(
     except grpc.aio.AioRpcError as error:
         failure = _error_of(error, who)
     except asyncio.CancelledError:
-        _raise_if_cut(who)
+        _raise_if_channel_closed(who)
         raise
     else:
         return
@@ -149,14 +149,14 @@ async def call_stream(
     raise failure  # as in `call_unary`
 
 
-def _raise_if_cut(who: str) -> None:
+def _raise_if_channel_closed(who: str) -> None:
     """gRPC raises CancelledError in calls whose channel is closed; only a cancelled task may see that."""
     task = asyncio.current_task()
     if task is not None and not task.cancelling():
         raise Unreachable(f"the call to {who} was cut off") from None
 
 
-def _spoken() -> tuple[tuple[str, str], ...]:
+def _version_metadata() -> tuple[tuple[str, str], ...]:
     """The metadata of every call: the versions that this side speaks."""
     return ((VERSIONS_KEY, str(CONTROL)),)
 

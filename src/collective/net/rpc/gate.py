@@ -58,7 +58,7 @@ class Gate:
         self._tunnels: dict[str, _Tunnel] = {}  # by the name that the server knows the connection by
         # The library copies a message twice before a handler has it, so this is a third of what it may cost.
         self._requests = RequestMemory(own_bytes=4 * MIB, member_bytes=56 * MIB, shared_bytes=80 * MIB)
-        self._trust_watch = TrustWatch(trust, self._judge_all)
+        self._trust_watch = TrustWatch(trust, self._apply_trust_to_all)
 
     async def open(self, serve: Callable[[Path], Awaitable[None]]) -> None:
         """`serve` has the server listen at a Unix socket. Raises: Misconfigured."""
@@ -106,7 +106,7 @@ class Gate:
         caller = GateCaller(chain, address.removeprefix("::ffff:"))
         name = f"collective-{secrets.token_hex(16)}"
         tunnel = self._tunnels[name] = _Tunnel(caller, transport, self._events, lambda: self._tunnels.pop(name, None))
-        self._judge(tunnel)
+        self._apply_trust(tunnel)
         await self._connect(name, tunnel.inner)
         tunnel.begin()
         await tunnel.greeted.wait()  # who is not trusted stays among the greetings
@@ -129,12 +129,12 @@ class Gate:
             inner.connection_lost(None)  # uvloop closes a transport that it has just made without saying so
             raise
 
-    def _judge(self, tunnel: _Tunnel) -> None:
+    def _apply_trust(self, tunnel: _Tunnel) -> None:
         """Give the connection what its member may take, or only some seconds. Raises: Full."""
-        member = self._trusted(tunnel)
+        member = self._trusted_member(tunnel)
         if not member:
             tunnel.restrict()
-            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_stranger, tunnel)
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_if_untrusted, tunnel)
             return
         if not tunnel.member:
             members = [other.member for other in self._tunnels.values() if other.member]
@@ -144,21 +144,21 @@ class Gate:
             tunnel.share = self._requests.share(member)
         tunnel.let_in()
 
-    def _trusted(self, tunnel: _Tunnel) -> str:
+    def _trusted_member(self, tunnel: _Tunnel) -> str:
         """The domain of the member at the other end, "" when it is not let in."""
         try:
             return self._trust.verify(*tunnel.caller.chain, now=self._clock.wall()).member_domain
         except Refused:
             return ""
 
-    def _cut_stranger(self, tunnel: _Tunnel) -> None:
-        if not self._trusted(tunnel):  # its member may have been taken in meanwhile
+    def _cut_if_untrusted(self, tunnel: _Tunnel) -> None:
+        if not self._trusted_member(tunnel):  # its member may have been taken in meanwhile
             tunnel.cut()
 
-    def _judge_all(self) -> None:
+    def _apply_trust_to_all(self) -> None:
         for tunnel in list(self._tunnels.values()):
             try:
-                self._judge(tunnel)
+                self._apply_trust(tunnel)
             except Full:
                 tunnel.cut()
 
@@ -207,8 +207,8 @@ class _Tunnel:
         self.share: ConnectionShare | None = None
         self.greeted = asyncio.Event()  # the caller was let in, or has left
         self.ended = asyncio.Event()
-        self.inner = _End(FrameFinder(self._answered), self._one_lost)
-        self._outer = _End(FrameFinder(self._asked, after_preface=True), self._one_lost)
+        self.inner = _End(FrameFinder(self._reply_frame), self._one_lost)
+        self._outer = _End(FrameFinder(self._request_frame, after_preface=True), self._one_lost)
         self.inner.other, self._outer.other = self._outer, self.inner
         self._outer.connection_made(outer)
         outer.set_protocol(self._outer)
@@ -248,10 +248,10 @@ class _Tunnel:
             self.ended.set()
             self._left()
 
-    def _asked(self, frame: Frame) -> None:
+    def _request_frame(self, frame: Frame) -> None:
         """A frame of the caller's begins."""
         if frame.kind == RESET:
-            self._over(frame.stream)
+            self._end_stream(frame.stream)
             return
         size_bytes = frame.size_bytes
         if frame.kind == HEADERS and frame.stream > self._last_stream:
@@ -267,12 +267,12 @@ class _Tunnel:
             self._events.warning("rpc.cut", peer=self.member or self.caller.address, reason=why)
             self.cut()
 
-    def _answered(self, frame: Frame) -> None:
+    def _reply_frame(self, frame: Frame) -> None:
         """A frame of the server's begins."""
         if ends_stream(frame):
-            self._over(frame.stream)
+            self._end_stream(frame.stream)
 
-    def _over(self, stream: int) -> None:
+    def _end_stream(self, stream: int) -> None:
         size_bytes = self._requests.pop(stream, 0)
         if self.share is not None:
             self.share.give_back(size_bytes)
