@@ -24,9 +24,8 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class AdmittingHome:
-    """`identity_directory` has the keys of this home's certificate authorities, as far as they are here; those of the
-    root where it admits members. `endpoints`: where it is reached. `after_change` updates the trust store and notifies
-    all waiters."""
+    """`identity_directory` has the member CA's key, if it is kept here, and the root key if this home admits members.
+    `endpoints`: where it is reached. `after_change` updates the trust store and notifies all waiters."""
 
     identity_directory: Path
     federation_domain: str

@@ -17,8 +17,9 @@ from collective.wire import control_pb2
 
 @dataclass(frozen=True)
 class DeputyService:
-    """`answers` says whether a member's home does; `collect` fetches what the others have of the root feed, and returns
-    who did not answer. `renew` signs what is due with the root's key."""
+    """`answers` says whether a member's home is reachable. `collect` fetches the other members' entries of the root
+    feed, and returns the members that did not answer. `renew` renews the certificates that are due, with the root
+    key."""
 
     catalog: Catalog
     home: AdmittingHome

@@ -92,7 +92,7 @@ class InviteCommands:
     async def confirm(
         self, caller: Caller, request: admission_pb2.ConfirmMemberRequest
     ) -> admission_pb2.ConfirmMemberReply:
-        """Give a new member the access that its invite names and that waits for this home's yes."""
+        """Give a new member the access that its invite names and that needs confirmation."""
         domain = self.home.domain_of(request.member_domain)
         written = await self.catalog.change(confirm_member, domain)
         return admission_pb2.ConfirmMemberReply(

@@ -115,9 +115,9 @@ class InviteService:
             reply.waiting_for = member_identity(signer)
 
     async def admit(self, request: admission_pb2.AdmitRequest) -> bytes:
-        """At the root holder: the bundle of a guest whose invite counts.
+        """At the root holder: admit a newcomer with a valid invite, and return its bundle.
 
-        Raises: Refused, Conflict, NotFound; Unreachable in recovery mode, so that the guest waits.
+        Raises: Refused, Conflict, NotFound; Unreachable in recovery mode, so that the newcomer waits.
         """
         asked = parse_form(admission_pb2.JoinRequest(), request.join.request, "join request")
         domain = validate_domain(asked.member_domain)
@@ -141,7 +141,7 @@ class InviteService:
         return self.admission.bundle_for(domain, ca).SerializeToString()
 
     async def admit_for_member(self, caller: Caller, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:
-        """A member's coordinator passes a guest's request on."""
+        """A member's coordinator passes a newcomer's request on."""
         if not holds_root(self.catalog) and not request.passed_on:  # earlier versions ask the founder
             request.passed_on = True
             return await self.forward(self.catalog.reader.root_state().signer, request)

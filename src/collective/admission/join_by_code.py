@@ -105,13 +105,14 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
             " answering home's",
             "set the wrong one: sudo timedatectl set-ntp true",
         )
-    renewed = reply.current_root_certificate  # b"": an earlier version's, whose federation has its first
+    renewed = reply.current_root_certificate  # b"" from an earlier version, which never renews the root
     current = read_successor(root, renewed, root) if renewed else root
     return Offer(terms, root, current, _verify_server(current, terms.federation_domain, chain, now))
 
 
 def _verify_server(root: x509.Certificate, federation_domain: str, chain: Chain, now: float) -> str:
-    """The member whose coordinator showed that chain. Raises: Refused, when it is none and stands in between."""
+    """The member whose coordinator presented this chain. Raises: Refused if it is no coordinator of the federation, as
+    with a man in the middle."""
     leaf, intermediates = chain
     try:
         root.verify_directly_issued_by(root)
@@ -170,7 +171,7 @@ def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admissi
 
 
 def request_to_recover(keys: InviteKeys, offer: Offer) -> admission_pb2.SignedJoin:
-    """The signed question for a lost home's key backup; every repetition of it is to send the same bytes."""
+    """The signed request for a lost home's key backup. A retry must send the same bytes."""
     return _signed(keys, offer, _machine_csr("recovery", generate_leaf_key()), "")
 
 
@@ -180,7 +181,7 @@ def _machine_csr(name: str, key: EllipticCurvePrivateKey) -> x509.CertificateSig
 
 
 def take_new_key(directory: Path, name: str) -> None:
-    """Let the key that `request_to_enrol` made for another certificate take the place of the one before."""
+    """Replace a machine's key with the new one that `request_to_enrol` made, if there is one."""
     if exists(made := _new_key(directory, name)):
         (directory / f"{name}.crt").unlink(missing_ok=True)  # first: interrupted here, the same code works again
         made.replace(directory / f"{name}.key")

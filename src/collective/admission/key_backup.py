@@ -1,4 +1,4 @@
-"""What of a home's identity cannot be made again, encrypted to its owner's recovery words; and the home made from it.
+"""Backs up a home's irreplaceable keys, encrypted to its owner's recovery words, and restores a home from them.
 
 recovery setup --public half of the words' key--> make_backup --> KeyBackup in the member feed, at every home
 recover --the words--> open_backup --> furnish_again: the same member, with new keys for its connections
@@ -37,8 +37,8 @@ FORMAT = 1
 
 
 def backed_up_keys(directory: Path) -> bytes:
-    """All that the home with this identity folder cannot make again, as `BackedUpKeys`; the same bytes while its keys
-    are the same. Raises: Misconfigured when one is not there."""
+    """The irreplaceable keys of the home with this identity folder, as `BackedUpKeys`; the same keys give the same
+    bytes. Raises: Misconfigured if one is missing."""
     if not can_renew(directory):
         raise Misconfigured(
             f"{directory / 'member-ca.key'} is not there, and no home can be brought back without it",
@@ -58,7 +58,7 @@ def backed_up_keys(directory: Path) -> bytes:
 
 
 def make_backup(keys: bytes, words_key: bytes, member_domain: str) -> feed_pb2.KeyBackup:
-    """`keys` for whoever has the words of `words_key`, an X25519 public key. Raises: Corrupt when that is none."""
+    """Encrypt `keys` to `words_key`, the recovery words' X25519 public key. Raises: Corrupt if that is malformed."""
     try:
         public = X25519PublicKey.from_public_bytes(words_key)
         encrypted = encrypt_backup(public, keys, member_domain)
@@ -73,8 +73,8 @@ def is_of(backup: feed_pb2.KeyBackup, keys: bytes) -> bool:
 
 
 def is_recovered_elsewhere(reader: Reader, directory: Path, lost_keys: Sequence[bytes]) -> bool:
-    """Whether another machine has taken the place of the lost one, which the home with this identity folder was made
-    for: `lost_keys` are revoked, and the latest backup is neither this machine's nor the lost one's."""
+    """Whether another machine has already replaced the lost one that this identity folder was made to replace:
+    `lost_keys` are revoked, and the latest backup is neither this machine's nor the lost one's."""
     if not lost_keys or not {(reader.own_domain, key) for key in lost_keys} <= set(reader.revoked_keys()):
         return False
     backup = key_backup(reader, reader.own_domain)
@@ -87,7 +87,7 @@ def is_recovered_elsewhere(reader: Reader, directory: Path, lost_keys: Sequence[
 
 
 def open_backup(words_key: X25519PrivateKey, encrypted: bytes, member_domain: str) -> admission_pb2.BackedUpKeys:
-    """The keys in a backup. Raises: Corrupt when the words are others, Misconfigured when a later version made it."""
+    """The keys in a backup. Raises: Corrupt for wrong words, Misconfigured when a later version made it."""
     keys = decrypt_backup(words_key, encrypted, member_domain)
     return parse_form(admission_pb2.BackedUpKeys(), keys, "key backup")
 

@@ -32,9 +32,9 @@ MOST_POLLS = 24  # then it leaves all the same; what was not sent is kept here, 
 
 @dataclass(frozen=True)
 class LeaveService:
-    """Answers `Control/Leave`. `note_left` makes it last, `take_back` forgets that, `stop` ends the process.
-    `say_goodbye` tells the others, and returns who was notified and who could not be. `unsent` counts the changes made
-    in mounts that the library does not have yet."""
+    """Answers `Control/Leave`. `note_left` records the departure durably, `take_back` undoes that, `stop` ends the
+    process. `say_goodbye` notifies the other members, and returns those reached and those not reached. `unsent` counts
+    the changes made in mounts that the library does not have yet."""
 
     catalog: Catalog
     note_left: Callable[[], None]

@@ -49,8 +49,8 @@ class HomeKeys:
 
 @dataclass(frozen=True)
 class MemberSecrets:
-    """What a member's feeds are signed with, what DataStore keys are wrapped to, and what chunk keys derive from. They
-    stay as long as it is a member."""
+    """A member's feed signing key, its wrapping key for DataStore keys, and the secret that chunk keys derive from.
+    They never change."""
 
     signing_key: Ed25519PrivateKey
     wrapping_key: X25519PrivateKey
@@ -79,7 +79,7 @@ def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: Me
     """Write the identity of a member's home into `directory` (made 0700): the authorities, and all that is issued from
     them, with fresh secrets unless a lost home's are given. The root's key is the caller's to write.
 
-    Raises: Misconfigured when the home is furnished already.
+    Raises: Misconfigured when the home has an identity already.
     """
     ensure_private_directory(directory)
     if exists(directory / "coord.crt"):

@@ -3,7 +3,8 @@
     friend's home --recovery allow: a code, if the lost home is silent--> its owner
     new machine --the code--> friend's home: the key backup, which only the recovery words open
 
-Neither suffices alone: the code gives no keys, and the words nothing to open. All homes see that a friend was asked.
+Both are needed: the code yields only the encrypted backup, and the words only its key. All homes see that a friend was
+asked.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from collective.wire import admission_pb2, feed_pb2
 
 @dataclass(frozen=True)
 class RecoveryService:
-    """`answers` says whether a member's home does."""
+    """`answers` says whether a member's home is reachable."""
 
     catalog: Catalog
     home: AdmittingHome
@@ -38,7 +39,7 @@ class RecoveryService:
     async def set_key(
         self, caller: Caller, request: admission_pb2.SetRecoveryKeyRequest
     ) -> admission_pb2.SetRecoveryKeyReply:
-        """Back this home's keys up for whoever has the words of this public key; those before open nothing newer."""
+        """Publish a backup of this home's keys, encrypted to this public key. Earlier recovery words cannot open it."""
         backup = make_backup(backed_up_keys(self.home.identity_directory), request.words_key, self.catalog.own_domain)
         await self.home.publish(self.catalog, backup)
         return admission_pb2.SetRecoveryKeyReply()

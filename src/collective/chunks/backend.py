@@ -13,11 +13,11 @@ from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.wire import lane_pb2
 
 FOLDERS = 256  # by the first byte of a chunk's id
-GONE = "it is gone"  # why a chunk is set aside of which nothing is left
+GONE = "it is gone"  # quarantine reason: nothing is left of the chunk
 FILE_GONE = "the file is gone"
-UNREADABLE = "its file cannot be read"  # why one is set aside that may be whole
+UNREADABLE = "its file cannot be read"  # quarantine reason: the chunk may still be intact
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
-NOT_READ, PARTLY_READ = "cannot be read", "cannot be read in part"  # the second: it gives other objects
+NOT_READ, PARTLY_READ = "cannot be read", "cannot be read in part"  # the second: other objects can be read
 
 OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
 OnLost = Callable[[bytes, str], None]  # takes a chunk's id, and why it is gone or broken
@@ -38,7 +38,7 @@ def store_fault(error: CollectiveError | None) -> lane_pb2.StoreFault.ValueType:
 
 
 class NewChunk(NamedTuple):
-    """A verified chunk. `settle` is called once when its write came to its end: with None when it is durable."""
+    """A verified chunk. `settle` is called once when its write ends: with None if it is durable, else the error."""
 
     id: bytes
     encrypted: memoryview
@@ -71,10 +71,10 @@ class Backend(Protocol):
     """Blocking and thread-safe. Errors are OSError or already of a kind of ours."""
 
     directory: Path  # of this machine, with the feed heads in it
-    marker: str  # the same at every opening, and nowhere else
+    marker: str  # unique id of this disk, or of this node's claim on the bucket
     heads: FeedHeads
     is_local: bool  # whether a write waits for no server, so that several threads would not speed small ones up
-    is_scrubbed: bool  # whether its chunks are read again and again, to find those that broke
+    is_scrubbed: bool  # whether its chunks are verified periodically in the background
 
     @property
     def file_system(self) -> bytes:
@@ -82,14 +82,14 @@ class Backend(Protocol):
 
     @property
     def room_hint(self) -> str:
-        """Why it can be full while its file system shows room; empty if it cannot."""
+        """Why the backend can be full while its file system shows free space; empty if it cannot."""
 
     def load(self, folder: int) -> Iterable[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk whose id begins with this byte."""
 
     def free_bytes(self) -> int:
-        """What it still has for us, whatever the pledge. Raises: Misconfigured, ReadOnlyDisk, Unreachable (it takes
-        nothing now)."""
+        """Free space, regardless of the pledge. Raises: Misconfigured, ReadOnlyDisk, Unreachable (it accepts no writes
+        now)."""
 
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Store chunks; their bytes are not used after the return, and every outcome goes to `settle`."""
@@ -101,8 +101,8 @@ class Backend(Protocol):
         """The chunk's file, which the caller closes; None unless it opens without a wait for a disk or server."""
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
-        """Of a backend that is not scrubbed: why a chunk is gone or broken, else "". With `trust_fresh` the size is
-        enough of one that was just written. Raises: Unreachable."""
+        """For a backend that is not scrubbed: why a chunk is missing or broken, else "". With `trust_fresh`, a recently
+        written chunk is checked by its size only. Raises: Unreachable."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Move a broken chunk to the quarantine, unless it is missing or UNREADABLE, or the disk is read-only."""
@@ -117,7 +117,7 @@ class Backend(Protocol):
         """Broken chunks that are still kept."""
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
-        """Make a chunk absent; what is returned frees its space, at leisure. Raises: Misconfigured."""
+        """Remove a chunk. The returned function frees its space, which may be slow. Raises: Misconfigured."""
 
     def ensure_ours(self) -> None:
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
@@ -128,8 +128,8 @@ class Backend(Protocol):
         gets the rest first at the next call."""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
-        """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile.
-        Raises: Misconfigured where it has to be closed."""
+        """Spend a few seconds on background checks of the stored chunks; returns the errors met. Raises: Misconfigured
+        if the backend has to be closed."""
 
     def close(self) -> None:
         """Finish pending writes and let another process open it."""

@@ -6,7 +6,7 @@
     pages/…                          the coordinator's copy of its lists of chunks
     trial                            zeros, written and deleted to learn whether the store takes chunks again
 
-The index lies on the node's machine and says what is here. Listings add to it. A chunk is lost when its object was
+The index on the node's machine says which chunks the node has. Listings add to it. A chunk is lost when its object was
 missing or broken twice while the marker was there: ten minutes apart, or at once when a caller offers its bytes. All
 other errors mean that the store cannot be reached.
 
@@ -128,8 +128,8 @@ class Bucket:
         self._delete_lock = threading.Lock()  # held while objects are deleted, and while a listing is compared
         self._uploading: set[ObjectName] = set()  # being written, not yet in the index
         self._pending_deletes: Retries = {}  # out of the index, not yet deleted
-        self._failed_reads: Retries = {}  # the store did not give them
-        self._unlisted: set[ObjectName] = set()  # in the index, and not as a listing shows them
+        self._failed_reads: Retries = {}  # objects whose last read failed
+        self._unlisted: set[ObjectName] = set()  # in the index, but not listed or of another size
         self._suspects: dict[ObjectName, float] = {}  # missing or broken once, and when
         self._caches_lock = threading.Lock()
         self._recently_read = BoundedMap[bytes, StoredObject](LISTS_KEPT)
@@ -153,7 +153,8 @@ class Bucket:
         return bucket
 
     def _take(self, node: str, home_marker: str) -> None:
-        """Only a new index needs a write, so a full store can be read and emptied."""
+        """Claim the bucket, or check the claim. Only a new index needs a write, so a full store can be read and
+        emptied."""
         self._node = node
         listing = self._client.sizes("owner")
         markers, homes = _node_markers(listing), {path for path in listing if path.startswith(HOME_MARKER)}
@@ -179,7 +180,8 @@ class Bucket:
         self._index.begin(self.marker, found.values())  # one object of a chunk, as in `_compare`
 
     def _refuse_another_homes(self, markers: Sequence[str], *, has_other_key: bool) -> None:
-        """This home would delete what it does not know. Raises: Misconfigured, Unreachable."""
+        """Refuse another home's bucket, whose chunks this home would delete as unreferenced. Raises: Misconfigured,
+        Unreachable."""
         other = self._node_of(markers[-1]) if markers else self._node
         if other.partition("@")[2] != self._node.partition("@")[2]:
             raise Misconfigured(
@@ -203,7 +205,7 @@ class Bucket:
         return bytes(self._client.get(f"owner/{marker}")).decode(errors="replace")
 
     def _find_marker(self, kind: type[Misconfigured | Unreachable]) -> None:
-        """Ask for this node's marker by name. Raises: `kind` without it, Unreachable."""
+        """Check that this node's marker object exists. Raises: `kind` if it does not, Unreachable."""
         size_bytes = self._client.size_of(f"owner/{self.marker}")
         if size_bytes is None:
             self._breaker.refusal = kind(
@@ -330,11 +332,11 @@ class Bucket:
         return self._index.set_aside_ids()
 
     def unreadable_count(self) -> int:
-        """An object that the store does not give stays in the index."""
+        """Always 0: an object that cannot be read stays in the index."""
         return 0
 
     def set_aside_count(self) -> int:
-        """Without those that are here again: a bucket's quarantine is never emptied."""
+        """Excludes chunks that were stored again, since a bucket's quarantine is never emptied."""
         return self._index.broken_count()
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
@@ -350,7 +352,8 @@ class Bucket:
         return free
 
     def _delete(self, name: ObjectName) -> None:
-        """Raises: Unreachable. What is left at a restart is listed, and counts as a chunk until it is deleted again."""
+        """Raises: Unreachable. An object that a restart leaves behind is listed, and counts as a chunk until it is
+        deleted again."""
         self._index.remove(name)  # durable, which takes its time: the store's lock is not held here
         self._forget(name.id)  # it may have come again, under another name
         with self._delete_lock:
@@ -385,7 +388,7 @@ class Bucket:
         return errors
 
     def _narrowed(self, error: CollectiveError) -> CollectiveError:
-        """A failed read concerns only some objects if the store gives the marker."""
+        """If the marker can be read, report a failed read as a failure of some objects only."""
         with contextlib.suppress(Unreachable):
             if (
                 isinstance(error, ObjectStoreError)
@@ -417,7 +420,7 @@ class Bucket:
         for name in sorted(name for name, since in self._suspects.copy().items() if now - since >= ABSENT_SECONDS):
             self._suspects[name] = now  # if the store fails on this one, the others come first
             if self._index.find(name.id) == name and (fault := self._confirm_fault(name, listing)):
-                lost(name.id, fault)  # while it is a suspect: a drain relies on any other fresh object
+                lost(name.id, fault)  # before it stops being a suspect: a drain trusts other fresh objects
             del self._suspects[name]
             yield
 
@@ -466,12 +469,12 @@ class Bucket:
         return self._client.size_of(str(name)) == _object_bytes(name)
 
     def _compare(self, folder: int, found: OnFound) -> None:
-        """Look for chunks that a listing shows besides those in the index, and for those that it does not show."""
+        """Index the listed objects that the index lacks, and note the indexed ones that the listing lacks."""
         with self._delete_lock:
             sizes = self._list(folder)
-            listed = sizes.keys() - self._uploading.copy()  # before the index is read: what left these is in it
+            listed = sizes.keys() - self._uploading.copy()  # before the index is read: an upload that ends is in it
             known = self._index.objects(folder)
-            listed -= set(self._pending_deletes)  # after the index was read: what left that since is among them
+            listed -= set(self._pending_deletes)  # after it: covers objects deleted from it since
             here = {name.id for name, reason in known.items() if not reason and name in sizes}
             for name in listed:
                 if known.get(name, GONE) != GONE or name.id in here:
@@ -489,14 +492,14 @@ def is_held_by(directory: Path, client: ObjectClient) -> bool:
 
 
 def _node_markers(paths: Iterable[str]) -> list[str]:
-    """Of all nodes that ever had the bucket, the present one last."""
+    """The markers of all nodes that ever had the bucket, the current one last."""
     names = (path.rpartition("/")[2] for path in paths)
     return sorted(name for name in names if re.fullmatch("[0-9]{8}-[0-9a-f]{16}", name))
 
 
 def _retry(names: Retries, attempt: Callable[[ObjectName], None]) -> Iterator[None]:
-    """Stops at the first failure and puts that object last: a store that refuses all gets one request, and one object
-    holds up no other."""
+    """Stops at the first failure and moves that object to the end: a store that refuses everything gets one request,
+    and one bad object does not block the others."""
     for name in list(names):
         names[name] = names.pop(name, None)
         attempt(name)

@@ -1,4 +1,4 @@
-"""Keeps a read cache within its limit, and room on its disk.
+"""Keeps a read cache within its size limit, and leaves free space on its disk.
 
 What was read once goes first: `new`, while it has over a tenth of the limit, then what was used longest ago. So a
 library scan, or a film that is seen once, does not push out what is played often. The edges of large files go last, as
@@ -24,10 +24,10 @@ from collective.core.errors import CollectiveError
 from collective.core.sizes import GIB
 from collective.core.spool import Spool
 
-STEPS = 32  # the folder is looked through when one part in so many of the limit was written; others write meanwhile
+STEPS = 32  # the folder is scanned after each 1/STEPS of the limit is written; other processes write too
 ORDER = (((PAGES,), 1 / 16), ((EDGES,), 1 / 4), ((NEW,), 1 / 10), ((NEW, KEPT), 0), ((EDGES, PAGES), 0))
-"""What goes, one after the other: files of these areas while they have more than this share of the limit."""
-FREE_SHARE, LEAST_FREE_BYTES = 10, 8 * GIB  # one part in so many of the disk stays free, and at least …
+"""Eviction order: files of these areas, while the areas use more than this share of the limit."""
+FREE_SHARE, LEAST_FREE_BYTES = 10, 8 * GIB  # a tenth of the disk stays free, and at least 8 GiB
 
 
 class CachedFile(NamedTuple):
@@ -40,7 +40,7 @@ class CachedFile(NamedTuple):
 
 
 def choose_victims(files: Sequence[CachedFile], excess_bytes: int, limit_bytes: int) -> Iterator[CachedFile]:
-    """What goes so that `excess_bytes` become free."""
+    """The files to evict so that `excess_bytes` become free."""
     taken: Counter[str] = Counter()  # bytes by area
     for file in files:
         taken[file.area] += file.size_bytes
@@ -68,8 +68,8 @@ def _oldest(files: Iterable[CachedFile], wanted_bytes: int) -> list[CachedFile]:
 
 
 class CacheRoom:
-    """Of one folder, at most `limit_bytes`. `promised_bytes`: what storage nodes on the same disk may still fill.
-    Blocks."""
+    """Keeps one folder within `limit_bytes`. `promised_bytes`: what storage nodes on the same disk may still fill. Its
+    methods block."""
 
     def __init__(self, folder: Path, limit_bytes: int, promised_bytes: Callable[[], int] = lambda: 0) -> None:
         self._folder = folder
@@ -80,11 +80,11 @@ class CacheRoom:
         self._has_space = False
         self._was_scanned = False
         self._mount_point = mount_point_of(folder)
-        self._error: OSError | None = None  # of the last look
+        self._error: OSError | None = None  # of the last scan
 
     @property
     def is_closed(self) -> bool:
-        """Whether nothing could be written when it was looked at last."""
+        """Whether the last scan found that nothing can be written."""
         return self._was_scanned and not self._has_space
 
     def take(self, size_bytes: int) -> bool:
@@ -97,13 +97,13 @@ class CacheRoom:
         return self._has_space
 
     def look_for_others(self) -> None:
-        """Give room back if other programs filled the disk, and notice when it can be used again."""
+        """Evict files if other programs filled the disk, and notice when a failed disk can be used again."""
         with suppress(OSError, CollectiveError):  # nothing was cached yet, or the disk is gone
             if self._error is not None or self._spare_bytes() < 0:
                 self.look()
 
     def look(self) -> None:
-        """Look through the folder, and make room where others did not begin to."""
+        """Scan the folder and evict what is over the limit, one process at a time."""
         self._bytes_until_scan, self._was_scanned, self._error = self._step_bytes, True, None
         try:
             if not os.path.ismount(self._mount_point):  # the cache would fill the disk below, hidden from then on

@@ -48,7 +48,7 @@ from collective.core.whole_files import sync_folder, text_or_empty
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
-SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
+SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share free space
 CREATE_ATTEMPTS = 32  # for a pool that chooses branches at random, and has one that is not mounted
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
 _TEMPORARY = re.compile(r"[0-9a-f]{64}-[0-9a-f]{8}\.[0-9a-f]{8}\.tmp")
@@ -56,7 +56,7 @@ _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
 class OtherDisk(Misconfigured):
-    """In the folder of a disk lies another one, or none."""
+    """Another disk, or none, is mounted at the disk's folder."""
 
 
 def file_system_name(path: Path) -> bytes:
@@ -87,9 +87,9 @@ class Disk:
         self._branches: list[Branch] = []
         self._branch_mount_points = fstab_mount_points()  # and the branches that were seen mounted
         self._ctimes = dict.fromkeys(range(FOLDERS) if self.is_local else (), math.nan)  # listed longest ago first
-        self._last_ctimes: dict[int, float] = {}  # at the last look, listed or not
+        self._last_ctimes: dict[int, float] = {}  # at the last check, listed or not
         self._size_blocks = 0  # when the disks last changed
-        self._refused_path = ""  # a file that there was no room to create
+        self._refused_path = ""  # a file whose creation failed with ENOSPC
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -145,8 +145,8 @@ class Disk:
         return [branch.folder for branch in self._branches if branch.needs_folders]
 
     def changed_folders(self) -> Iterator[int]:
-        """All after a pool's disks changed. On a local disk those with a new ctime, which the kernel has cached: the
-        disk is not woken. Folders that were removed there are made again."""
+        """Every folder after a pool's disks changed. On a local disk, the folders with a new ctime; the kernel has it
+        cached, so the disk is not woken. Missing folders are created again there."""
         if self._disks_changed():
             yield from range(FOLDERS)
         with contextlib.suppress(OSError):  # `free_bytes` reports a disk that is away or fails
@@ -167,7 +167,8 @@ class Disk:
             return math.nan
 
     def _disks_changed(self) -> bool:
-        """Also prepares the folder on a branch that is new. Where the branches are hidden, the pool's size tells."""
+        """Whether a pool's disks changed; its size shows that if its branches are hidden. Also creates the folders on a
+        new branch."""
         if self.is_local or not os.path.exists(self.directory / MARKER):
             return False
         devices = {branch.device for branch in self._branches}
@@ -193,8 +194,8 @@ class Disk:
         os.close(self._lock_descriptor)
 
     def free_bytes(self) -> int:
-        """What the file system still has for us: nothing once no file can be made. Raises: Misconfigured (it is not
-        mounted any more, or fails), ReadOnlyDisk."""
+        """Free space of the file system; 0 once no file can be created. Raises: Misconfigured (it is not mounted any
+        more, or fails), ReadOnlyDisk."""
         try:
             # Opened for writing, since ext4 need not show in its mount flags that an error made it read-only.
             marker = self.directory / MARKER
@@ -220,7 +221,7 @@ class Disk:
         return branch.root in self._branch_mount_points and not os.path.ismount(branch.root.resolve())
 
     def _still_refuses(self) -> bool:
-        """Whether a pool that had no room for a file still has none, whatever free space it shows."""
+        """Whether a pool that refused a new file with ENOSPC still does, whatever free space it shows."""
         if path := self._refused_path:
             try:
                 os.close(os.open(path, _NEW_FILE, 0o600))
@@ -241,13 +242,14 @@ class Disk:
 
     @property
     def file_system(self) -> bytes:
-        """A pool's is not that of a journal beside it: the node's room would be computed from `statvfs` then."""
+        """A pool gets a different id than a journal on it, or the node's free space would be computed from
+        `statvfs`."""
         devices = sorted({branch.device for branch in self._branches if branch.takes_files})
         return file_system_name(self.directory) + (f" {devices}".encode() if self.room_hint else b"")
 
     def ensure_ours(self) -> None:
-        """Raises: Misconfigured where this disk is back after it was gone, or another is in its place: what is open
-        here leads to the one before."""
+        """Raises: Misconfigured if this disk was remounted or swapped: the open descriptors refer to the old file
+        system."""
         with contextlib.suppress(OSError), (self.directory / MARKER).open("rb") as file:
             if not os.path.samestat(os.fstat(file.fileno()), self._opened):
                 what = "was away and is back" if file.read().strip() == self.marker.encode() else "was swapped"
@@ -256,7 +258,7 @@ class Disk:
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
-        """It is scrubbed."""
+        """Always "": the scrubber checks a disk's chunks."""
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
@@ -302,7 +304,8 @@ class Disk:
         return f"{folder}/{id_.hex()}-{secrets.token_hex(4)}{self._temporary_ending}"
 
     def _create(self, id_: bytes, path: str) -> int:
-        """A new file's descriptor. In a pool its folder may be missing on the disks with room. Raises: OSError."""
+        """A new file's descriptor. In a pool its folder may be missing on the disks with space. Raises:
+        OSError."""
         try:
             return os.open(path, _NEW_FILE, 0o600)
         except OSError as error:
@@ -369,8 +372,7 @@ class Disk:
         return self._files.open_at_once(id_, size_bytes, path) if self.is_local else None
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
-        """Move a chunk file to where it can be removed at leisure: a large one takes its time. Raises:
-        Misconfigured."""
+        """Rename a chunk file to a temporary name, since unlinking a large file is slow. Raises: Misconfigured."""
         going = Path(self._temporary_file(id_))
         try:
             with contextlib.suppress(FileNotFoundError), unless_read_only():
@@ -426,7 +428,7 @@ def _make_subfolders(place: Path) -> None:
 
 
 def is_served(directory: Path) -> bool:
-    """Whether a node that runs now has its disk there."""
+    """Whether a running node has this folder open as its disk."""
     with contextlib.suppress(OSError):
         return is_locked(directory / MARKER)
     return False

@@ -13,7 +13,7 @@ HUNG_WHILE_BUSY_SECONDS = 600.0  # the same while other slow calls finish: 256 M
 
 
 class DiskWatch:
-    """Thread-safe. Not `is_disk`: an object store, which has timeouts of its own and is never busy or hung."""
+    """Thread-safe. `is_disk=False` is for an object store, which has its own timeouts and is never busy or hung."""
 
     def __init__(self, *, is_disk: bool) -> None:
         self._is_disk = is_disk
@@ -22,7 +22,7 @@ class DiskWatch:
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Around a call to the disk. As a decorator it runs in the call's thread, which outlasts a cancelled caller."""
+        """Time a call to the disk. As a decorator it runs in the call's thread, which outlasts a cancelled caller."""
         self._waiting_since.append(since := time.monotonic())
         try:
             yield

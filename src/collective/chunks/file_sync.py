@@ -46,13 +46,14 @@ def syncs_as_one(descriptor: int) -> bool:
 def sync_file_system(descriptor: int) -> None:
     """Make everything durable on the file system that a descriptor is of, if it `syncs_as_one`. Raises: OSError.
 
-    Since Linux 5.8 it also tells of write-back errors since the descriptor was opened.
+    Since Linux 5.8 it also reports write-back errors since the descriptor was opened.
     """
     checked(_LIBC.syncfs(descriptor))
 
 
 def sync_everything(descriptor: int) -> None:
-    """Make all durable that lies on a descriptor's file system, whatever its type: for once, at a start.
+    """Sync a descriptor's whole file system, whatever its type; meant for start-up. Raises: OSError (never for FUSE and
+    network file systems).
 
     Raises: OSError (not of FUSE and network file systems).
     """

@@ -4,8 +4,8 @@ Writers create temporary files and wait. One thread takes all that wait, up to 6
 there are few or the file system cannot sync as one, else the whole file system), renames them into place, syncs their
 folders likewise, and answers all. While it syncs the next group gathers, so a single writer never waits for others. A
 failed sync is a failed write: the file is removed and its writer gets the error; a sync is never repeated on data that
-the kernel may have dropped (Rebello et al., "Can applications recover from fsync failures?", 2020). The sync of a file
-system tells an error once, and it may be of a file that is still being written: from then on each file is asked itself.
+the kernel may have dropped (Rebello et al., "Can applications recover from fsync failures?", 2020). syncfs reports an
+error only once, perhaps for a file that is still being written, so after a failure each file is synced individually.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class GroupCommitter:
 
 
 def _abort(group: Sequence[WrittenFile], error: CollectiveError) -> None:
-    """Leave nothing under a final name that may not be durable, and tell every writer."""
+    """Leave nothing under a final name that may not be durable, and fail every write."""
     for file in group:
         _close(file.descriptor)
         for path in (file.temporary, file.final):
@@ -140,5 +140,5 @@ def _abort(group: Sequence[WrittenFile], error: CollectiveError) -> None:
 
 
 def _close(descriptor: int) -> None:
-    with contextlib.suppress(OSError):  # what close() has to say, the sync has said
+    with contextlib.suppress(OSError):  # the sync has reported any error that close() could
         os.close(descriptor)

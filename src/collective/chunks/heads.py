@@ -14,7 +14,7 @@ _FEED_NAME = re.compile("[0-9a-f]{64}")
 
 
 class FeedHeads:
-    """A folder of them. Thread-safe. `ensure_ours` raises where another disk has taken the folder's place."""
+    """A folder of feed heads. Thread-safe. `ensure_ours` raises where another disk has taken the folder's place."""
 
     def __init__(self, folder: Path, ensure_ours: Callable[[], None] = lambda: None) -> None:
         self._folder = folder

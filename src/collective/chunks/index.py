@@ -30,7 +30,7 @@ class ChunkIndex:
         self.total_bytes += sum(int.from_bytes(row[_ID_BYTES:], "big") for row in rows)
 
     def size_of(self, id_: bytes) -> int | None:
-        """The encrypted size, None when the chunk is not there (or the id none)."""
+        """The encrypted size, None when the chunk is not there or the id is malformed."""
         if len(id_) != _ID_BYTES:
             return None
         rows, at = self._find(id_)
@@ -53,7 +53,7 @@ class ChunkIndex:
             self.total_bytes -= int.from_bytes(row[_ID_BYTES:], "big")
 
     def rows_after(self, id_: bytes, limit: int) -> bytes:
-        """The records past an id, b"" for the first, as they are kept: at most so many, and none at the end alone."""
+        """Up to `limit` raw records after an id (b"" to start at the first). Empty only at the end."""
         found = bytearray()
         folder = id_[0] if id_ else 0
         at = self._find(id_)[1] if id_ else 0

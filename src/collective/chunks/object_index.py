@@ -32,8 +32,8 @@ _SCHEMA = """
 
 
 class ObjectName(NamedTuple):
-    """A chunk's object. The suffix is another one each time that a chunk is stored, so that a request to delete it
-    which arrives late never hits its successor."""
+    """The name of a chunk's object. The suffix is new each time the chunk is stored, so a delayed delete request cannot
+    remove the newer object."""
 
     id: bytes
     size_bytes: int  # encrypted, without the trailer
@@ -104,7 +104,7 @@ class ObjectIndex:
             self._database.close()
 
     def begin(self, owner: str, objects: Iterable[ObjectName]) -> None:
-        """Fill a new index, whole or not at all. `owner` is the name under which this index has the bucket."""
+        """Fill a new index, whole or not at all. `owner` is the name of the node's marker in the bucket."""
         self._run("BEGIN")
         for statement in _SCHEMA.split(";")[:-1]:
             self._run(statement)
@@ -118,7 +118,7 @@ class ObjectIndex:
         return str(self._run("SELECT owner FROM bucket")[0][0])
 
     def add(self, name: ObjectName) -> None:
-        """An object holds a whole chunk. May be repeated."""
+        """Record an object that holds an intact chunk. May be repeated."""
         self._run("INSERT OR REPLACE INTO objects (id, size, suffix) VALUES (?, ?, ?)", name)
 
     def find(self, id_: bytes) -> ObjectName | None:

@@ -76,8 +76,8 @@ def rank_hosts(key: bytes, names: Sequence[str]) -> list[str]:
 
 
 def place_members(wanted: PlacementInput) -> tuple[str, ...]:
-    """The members that shall hold a version, each once: fewer than asked for where too few have room. The writer's is
-    always the first, room or not."""
+    """The members that shall hold a version, each once; fewer than asked for if too few have free space. The writer is
+    always first, even without free space."""
     others = [
         member
         for member in wanted.members
@@ -90,7 +90,8 @@ def place_members(wanted: PlacementInput) -> tuple[str, ...]:
 
 
 def rank_nodes(key: bytes, needed_bytes: int, strategy: int, nodes: Sequence[CandidateNode]) -> list[str]:
-    """Live nodes with room, best first: by free bytes; for media the fast ones (ssd, nvme, 10 Gbit/s) before all."""
+    """Live nodes with enough space, best first: by free bytes; for media the fast ones (ssd, nvme, 10 Gbit/s) before
+    all."""
     fitting = [node for node in nodes if node.alive and node.free_bytes >= needed_bytes]
 
     def order(node: CandidateNode) -> tuple[int, float, str]:

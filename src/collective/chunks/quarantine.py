@@ -37,9 +37,9 @@ class Quarantine:
         self._folder = directory / "quarantine"
         self._files = files
         self._added = 0
-        self._empty_at = (0, 0)  # that count and the folder's ctime, when it was last found empty
+        self._empty_at = (0, 0)  # `_added` and the folder's ctime when it was last found empty
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
-        self._unreadable_changes = 0  # each ends the pause
+        self._unreadable_changes = 0  # each change ends the back-off
         self._were_unreadable: set[bytes] = set()  # before the disk was opened
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
 
@@ -86,7 +86,7 @@ class Quarantine:
                 break
 
     def add(self, id_: bytes, size_bytes: int, reason: str, *, is_pool: bool) -> None:
-        """Move a chunk file to the quarantine, its reason beside it if there is room. An UNREADABLE one stays in
+        """Move a chunk file to the quarantine, and log the reason if there is space. An UNREADABLE one stays in
         place for a retry; the sync of its reason shows that the disk as a whole works. A retry also takes back a whole
         copy on another branch of a pool, and a file that was gone only while it moved there.
 

@@ -9,7 +9,7 @@ bytes.
     edges/   the chunks at the beginnings and ends of large files, which media servers read again and again
     pages/   the lists of a version's chunks, with their encrypted keys
 
-A file's time of change is when it was used last. `cache_room` decides what goes.
+A file's mtime is the time of its last use. `cache_room` decides what is evicted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encry
 NEW, KEPT, EDGES, PAGES = "new", "kept", "edges", "pages"
 CHUNK_AREAS = (KEPT, EDGES, NEW)  # in the order in which they are looked through
 DAY_SECONDS = 86_400
-USED_AGAIN_SECONDS = 60.0  # a file's time is set once in so long
+USED_AGAIN_SECONDS = 60.0  # a file's mtime is updated at most this often
 _TAG_BYTES = 16
 _LENGTH = struct.Struct(">I")
 MOST_PAGE_BYTES = 1 << 20  # a pair has 35 KB
@@ -126,13 +126,13 @@ class ReadCache:
             os.close(file)
 
     def _used(self, file: int, path: Path, area: str, run: CachedRun) -> None:
-        """Note that a chunk was read, and keep it where it was read before."""
+        """Record a read, and promote the chunk to `kept` if this is a repeated use."""
         now, before = self._now(), os.fstat(file).st_mtime
         is_later = int(before // DAY_SECONDS) < int(now // DAY_SECONDS)
         if now - before > USED_AGAIN_SECONDS:
             with suppress(OSError):  # the disk was mounted read-only
                 os.utime(file, (now, now))
-        # scans read a film's edges alone: what lies beside them was played before
+        # scans read only a film's edges: a read of the rest of an edge chunk means playback
         is_kept = self._keeps or (not run.is_edge if area == EDGES else is_later)
         if is_kept and area != KEPT:
             kept = self._path(KEPT, run.chunk_id, encrypted_size(run.size_bytes))
@@ -170,7 +170,7 @@ class ReadCache:
             return len(whole)
 
     def page_names(self, most: int) -> set[bytes]:
-        """Of versions' pages that are here, `most` at most."""
+        """The names of cached pages, at most `most`."""
         names: set[bytes] = set()
         for folder in range(256):
             with suppress(OSError), os.scandir(self.folder / PAGES / f"{folder:02x}") as entries:

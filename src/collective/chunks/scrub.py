@@ -25,7 +25,7 @@ class Scrubber:
     """Walks a store in id order. `tick` does as much as the rate allows since the one before.
 
     `bytes_per_second` bounds the reading. `position` is the id checked last (b"" between two rounds). A round
-    begins `round_seconds` after the one before began, or at its end if that is later; `wait_seconds` are left of them.
+    begins `round_seconds` after the one before began, or at its end if that is later; `wait_seconds` is the time left.
     """
 
     store: ChunkStore

@@ -1,4 +1,4 @@
-"""Encrypted chunks on a disk or in a bucket: their index, the room that is left, and the checks of what is read.
+"""Encrypted chunks on a disk or in a bucket: their index, the free space, and the checks of what is read.
 
 `put` hashes in a pool thread and gives the bytes to the backend; once they are durable, the chunk enters the index and
 `put` returns. Reading is plain, blocking and thread-safe. A chunk that turns out broken is set
@@ -50,7 +50,8 @@ _Outcome = Future[CollectiveError | None]  # the end of a write or a removal, an
 
 
 class ChunkStore:
-    """Encrypted chunks by id. Laws: a put that returned is there after any crash; what is read opens or is Corrupt."""
+    """Encrypted chunks by id. A put that returned survives any crash; a read gives the stored bytes or raises
+    Corrupt."""
 
     def __init__(self, backend: Backend, capacity_bytes: int, reserve_bytes: int = 0) -> None:
         self.heads = backend.heads
@@ -58,8 +59,8 @@ class ChunkStore:
         self.backend = backend
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
-        self._lock = threading.RLock()  # of the index and of what is arriving
-        self._files_lock = threading.RLock()  # taken first: keeps files and index in step while the disk is waited for
+        self._lock = threading.RLock()  # guards the index and the writes under way
+        self._files_lock = threading.RLock()  # taken before `_lock`: keeps files and index in step during I/O
         self._index = ChunkIndex()
         self._writes: dict[bytes, _Outcome] = {}
         self._writing_bytes = 0
@@ -116,7 +117,7 @@ class ChunkStore:
         return were_there(await self.put_many([(id_, encrypted)]))[0]
 
     async def put_many(self, chunks: Sequence[tuple[bytes, Buffer]]) -> list[bool | CollectiveError]:
-        """As `put`, for several that share syncs: of each what `put` would return or raise."""
+        """As `put`, for several chunks that share syncs: for each, what `put` would return or raise."""
         found: list[bool | CollectiveError] = [True] * len(chunks)
         left = [(index, id_, memoryview(encrypted).cast("B")) for index, (id_, encrypted) in enumerate(chunks)]
         while left:
@@ -146,7 +147,8 @@ class ChunkStore:
         return found
 
     def _begin(self, id_: bytes, size_bytes: int, free_on_disk: int) -> tuple[_Outcome | None, bool]:
-        """What to wait for: nothing (it is here), a removal, another write, or ours (True), which gets its room."""
+        """(what to wait for, whether the caller writes it): None if the chunk is stored, a removal or another write
+        under way, or a new write (True), whose space is reserved."""
         if len(id_) != CHUNK_ID_BYTES or not 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
             raise Corrupt(f"an encrypted chunk of {size_bytes} bytes with an id of {len(id_)} cannot be")
         with self._lock:
@@ -173,7 +175,7 @@ class ChunkStore:
             return ours, True
 
     def _settle(self, id_: bytes, size_bytes: int, error: CollectiveError | None) -> None:
-        """A write came to its end: the chunk is here, or is not; all who wait are notified."""
+        """Finish a write: index the chunk if it succeeded, and wake all waiters."""
         with self._lock:
             self._record_error(error)
             arriving = self._writes.pop(id_)
@@ -239,9 +241,9 @@ class ChunkStore:
     def read_segments(self, id_: bytes, first: int, count: int, memory: memoryview) -> memoryview:
         """Encrypted segments as they are stored, somewhere in `memory`: the reader verifies them.
 
-        `count` may reach beyond the chunk's end. `memory` has room for what there is; with `room_for` it, from the
-        edge of a page on, much is read faster. Raises: NotFound (no such chunk or segment), Corrupt (the file is gone,
-        short or unreadable; it is set aside), Misconfigured, ValueError.
+        `count` may reach beyond the chunk's end. `memory` must hold the segments that exist; large reads are faster if
+        it is page-aligned and sized by `room_for`. Raises: NotFound (no such chunk or segment), Corrupt (the file is
+        gone, short or unreadable; it is set aside), Misconfigured, ValueError.
         """
         with self._reading(id_) as file:
             return file.read(memory, *range_of(file.size_bytes, first, count, memory))
@@ -249,8 +251,8 @@ class ChunkStore:
     def read_short(
         self, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
     ) -> tuple[int, int] | None:
-        """A few segments of a chunk of this encrypted size into `memory`, the hash list before them if asked for: how
-        many bytes the list has, and all. None where that takes longer than a `BriefWait`, or the disk fails. Raises:
+        """Read a few segments of a chunk of this encrypted size into `memory`, after the hash list if `hashes`. Returns
+        (bytes of the list, total bytes); None if that takes longer than a `BriefWait`, or the disk fails. Raises:
         NotFound."""
         if self.size_of(id_) != size_bytes:
             raise NotFound("no such chunk here")
@@ -374,9 +376,9 @@ class ChunkStore:
     # ------------------------------------------------------------ care
 
     def look(self) -> None:
-        """Take over what others changed where the chunks lie; now and then, from a thread.
+        """Pick up changes that others made to the disk or bucket; call it periodically from a thread.
 
-        Raises: Misconfigured where only another opening leads to them: the disk went away or shut down, or another node
+        Raises: Misconfigured if the store must be reopened: the disk went away or shut down, or another node
         has taken the bucket.
         """
         try:
@@ -388,7 +390,7 @@ class ChunkStore:
         with self._lock:
             if errors:  # that chunks cannot be read matters most
                 self._record_error(min(errors, key=lambda error: store_fault(error) == lane_pb2.ONLY_CHANGES))
-            elif isinstance(self._last_disk_error, Unreachable | Shortage):  # until now
+            elif isinstance(self._last_disk_error, Unreachable | Shortage):  # the error has passed
                 self._disk_errors, self._last_disk_error = 0, None
 
     def _list_again(self) -> None:
@@ -402,7 +404,8 @@ class ChunkStore:
                 return
 
     def _list_folder(self, folder: int) -> int:
-        """How many names it has if nothing changed, else 0. No call waits for it. Raises: OSError, Misconfigured."""
+        """Reconcile the index with one folder, without blocking reads or writes. Returns its number of chunks if
+        nothing changed, else 0. Raises: OSError, Misconfigured."""
         touched: set[bytes] = set()
         with self._lock:
             known, self._touched = set(self._index.in_folder(folder)), touched
@@ -532,7 +535,7 @@ class ChunkStore:
         return max(0, min(self._capacity_bytes - self._index.total_bytes, free_on_disk - self._reserve_bytes))
 
     def _record_error(self, error: CollectiveError | None) -> None:
-        """Count what only the disk's owner can mend. The lock is held."""
+        """Count an error that only the disk's owner can fix. The lock is held."""
         if isinstance(error, Shortage) and not isinstance(self._last_disk_error, Shortage | None):
             return  # `look` would forget the disk's own errors with it
         if isinstance(error, Misconfigured | Unreachable):
@@ -541,15 +544,15 @@ class ChunkStore:
 
 
 def were_there(found: list[bool | CollectiveError]) -> list[bool]:
-    """Of chunks that were `put_many`. Raises: the first error among them."""
+    """For each result of `put_many`, whether the chunk was stored already. Raises: the first error among them."""
     errors = [one for one in found if isinstance(one, CollectiveError)]
     if errors:
-        found.clear()  # what refers to an error that is raised keeps the frames that it comes through
+        found.clear()  # a reference to a raised error would keep the frames of its traceback alive
         raise errors.pop(0).bare()
     return [one is True for one in found]
 
 
 async def _outcome(writing: _Outcome) -> CollectiveError | None:
-    """Wait for the end of a write: why the chunk is not here."""
+    """Wait for a write to end; its error, or None."""
     error = writing.result() if writing.done() else await asyncio.wrap_future(writing)  # most share a sync
     return error and error.bare()

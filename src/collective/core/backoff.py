@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Backoff:
-    """The pauses of one thing that is tried again and again. Without `last_seconds` they do not grow.
+    """Exponential back-off for one operation. Without `last_seconds` the pauses do not grow.
 
     A caller that sleeps asks for the `next` pause. One that does something else meanwhile asks `is_over` before an
     attempt, and calls `begin` with it.

@@ -17,8 +17,8 @@ class Batcher(Generic[Item, Result]):
     """Runs `work` on one batch of items at a time. The first item goes at once; the next batch gathers while one runs,
     and during the `pauses` after it, which grow while items keep coming. The number of callers limits its size.
 
-    When a batch fails each caller runs `work` on its item alone, so that an error reaches only those whom it concerns:
-    `work` must be safe to repeat.
+    When a batch fails each caller runs `work` on its item alone, so that an error reaches only the caller that caused
+    it: `work` must be safe to repeat.
     """
 
     def __init__(self, work: Callable[[list[Item]], Awaitable[Result]], pauses: Backoff | None = None) -> None:

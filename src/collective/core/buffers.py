@@ -1,4 +1,4 @@
-"""A pool of large buffers: fresh pages, zeroed by the kernel one by one, are the dearest part of moving bytes."""
+"""A pool of large buffers: fresh pages, zeroed by the kernel one by one, are the costliest part of moving bytes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LARGE_PAGE_BYTES = 2 << 20
 
 
 def fresh_buffer(size_bytes: int, *, large_pages: bool = True) -> mmap.mmap:
-    """Memory of this process alone, from the edge of a page on, all zeros; in large pages where the system has them."""
+    """Private, page-aligned, zeroed memory; in huge pages where the system has them."""
     buffer = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if large_pages and size_bytes >= _LARGE_PAGE_BYTES:
         with contextlib.suppress(OSError):  # a kernel without them gives small ones
@@ -30,7 +30,7 @@ class BufferPool:
         self._idle = IdleTimer(IDLE_SECONDS, self.clear)
 
     def take(self, size_bytes: int) -> mmap.mmap:
-        """At least so many bytes; they hold what they last held."""
+        """A buffer of at least this size, not cleared."""
         for index in range(len(self._spare) - 1, -1, -1):  # the last one given back is the warmest
             if len(self._spare[index]) >= size_bytes:
                 buffer = self._spare.pop(index)
@@ -41,7 +41,7 @@ class BufferPool:
         return fresh_buffer(size_bytes)
 
     def give_back(self, buffer: mmap.mmap) -> None:
-        """The user who took it will not touch it again."""
+        """Return a buffer; the caller must not touch it again."""
         if self.spare_bytes + len(buffer) <= self._keep_bytes:
             self._spare.append(buffer)
             self.spare_bytes += len(buffer)

@@ -67,7 +67,7 @@ class Unreachable(CollectiveError):
 class NotFound(CollectiveError):
     """It is known not to be there; never said of what could not be asked.
 
-    `was_refused`: it may be there, but the caller may not know that. This stays with who answers.
+    `was_refused`: it may be there, but the caller may not know that. The flag is not sent to the caller.
     """
 
     def __init__(self, message: str, hint: str = "", *, was_refused: bool = False) -> None:

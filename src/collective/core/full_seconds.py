@@ -12,7 +12,7 @@ import math
 from collective.core.tasks import is_set_within
 
 STEPS_SECONDS = (4.0, 2.0, 1.0)
-IDLE_SECONDS = 4.0  # the longest pause of work that looks more often while there is something to do
+IDLE_SECONDS = 4.0  # the pause of polling work while it is idle
 LATE_SECONDS = 0.001  # uvloop counts in milliseconds: a timer that ended just before its moment would end twice
 
 
@@ -40,12 +40,12 @@ class IdleBackoff:
         self._ended = asyncio.Event()
 
     def end(self) -> None:
-        """Those who pause for long go on at the next full second."""
+        """Cut the idle pauses short: they end at the next full second."""
         self._ended.set()
 
     async def next(self, seconds: float, *, idle: bool) -> None:
-        """Sleep as `sleep_about(seconds)`; when `idle`, for up to `IDLE_SECONDS`. What happens between the caller's
-        last look and this call must not need another look: there is no `await` between them."""
+        """Sleep as `sleep_about(seconds)`; when `idle`, for up to `IDLE_SECONDS`. There must be no `await` between the
+        caller's idle check and this call, or an `end` could be missed."""
         if idle:
             self._ended.clear()
             if not await is_set_within(self._ended, up_to(IDLE_SECONDS)):

@@ -1,4 +1,4 @@
-"""The branches (disks) of a mergerfs pool, and the room that they have for one folder.
+"""The branches (disks) of a mergerfs pool, and the free space that they have for one folder.
 
 `statvfs` of a pool adds up all branches. But a new file goes only to a writable branch with more than `minfreespace`
 left, and under a path-preserving policy only to one that has its folder. Source: mergerfs(1).
@@ -68,12 +68,12 @@ def branches_of(folder: Path) -> list[Branch]:
 
 
 def _size_bytes(text: str) -> int:
-    """Of "4096" or "4K". Raises: ValueError."""
+    """Parse "4096" or "4K". Raises: ValueError."""
     return int(text.rstrip("KMGT")) << 10 * ("KMGT".find(text[-1]) + 1)
 
 
 def room_bytes(folder: Path, branches: Sequence[Branch] = ()) -> int:
-    """What new files in a folder can take, given its `branches_of`: nothing without inodes. Raises: OSError."""
+    """Free space for new files in a folder, given its `branches_of`; 0 if no inodes are left. Raises: OSError."""
     if not branches:
         figures = os.statvfs(folder)
         return 0 if lacks_inodes(folder) else figures.f_bavail * figures.f_frsize

@@ -50,7 +50,7 @@ def continue_line(pid: int) -> str:
 
 
 def _stat_fields(pid: int) -> list[str]:
-    """From the third on, which follows its name; none when there is no such process, or `hidepid` hides it."""
+    """The fields of /proc/pid/stat from the third on; none if there is no such process, or `hidepid` hides it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError, PermissionError):

@@ -15,7 +15,7 @@ DISTINCT = ("reason", "error", "peer", "holder")  # fields that make another kin
 class RareEvents(Observer):
     """An observer that passes on the first event of a kind, and within a minute no other.
 
-    The next one says in `times` for how many it stands. With `only`, it limits the events of these names alone.
+    The next one that is logged has the count in `times`. With `only`, it limits the events of these names alone.
     """
 
     def __init__(self, observer: Observer, clock: Clock, only: Container[str] | None = None) -> None:

@@ -91,7 +91,7 @@ def format_span(seconds: float) -> str:
 
 
 def format_watched(seconds: float | None) -> str:
-    """The time that an availability of 30 days is a share of; None: all of it."""
+    """The period over which an availability was measured, in words; None means the full 30 days."""
     if seconds is None or seconds >= 28 * 86400:  # a home restarts now and then
         return "the last 30 days"
     return f"the {format_span(seconds)} measured"

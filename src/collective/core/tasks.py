@@ -14,8 +14,8 @@ T = TypeVar("T")
 async def end_all(tasks: list[asyncio.Task[T]]) -> None:
     """Cancel the tasks and return when all have ended; the list is empty then.
 
-    A task refers to the error that it ended with, and the error to the frame of the caller that met it. Were the tasks
-    still in a variable there, the garbage collector alone could free all of it, with the memory that the tasks used.
+    A failed task refers to its exception, and that to the caller's frame. If the frame still held the tasks, this
+    reference cycle would keep their memory until the garbage collector runs.
     """
     for task in tasks:
         task.cancel()
@@ -43,8 +43,8 @@ async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 async def finish(work: asyncio.Future[T]) -> T:
-    """The result of what cannot be stopped, such as a thread that uses the caller's buffer or file: who is cancelled
-    waits for its end first."""
+    """Await work that cannot be stopped, such as a thread that uses the caller's buffer or file. A cancellation is
+    raised only after the work has ended."""
     cancelled: asyncio.CancelledError | None = None
     while not work.done():
         try:
@@ -53,7 +53,7 @@ async def finish(work: asyncio.Future[T]) -> T:
             cancelled = error
     try:
         if cancelled is not None:
-            work.exception()  # else it is logged as never looked at
+            work.exception()  # else asyncio logs it as never retrieved
             raise cancelled
         return work.result()
     finally:
@@ -103,7 +103,7 @@ class Tasks:
 
 
 class TasksByKey(dict[K, asyncio.Task[T]]):
-    """At most one task for each key. A key is free from the step on in which its work ends."""
+    """At most one task for each key. A key is free as soon as its work ends."""
 
     def start(self, key: K, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         """The task that is under way for the key, or a new one."""

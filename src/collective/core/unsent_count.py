@@ -1,4 +1,4 @@
-"""How many changes a mount has not sent. It counts them once a second, so only as far as it lists them."""
+"""How many changes a mount has not sent. The count is taken every second, so it stops at LISTED_CHANGES."""
 
 from __future__ import annotations
 

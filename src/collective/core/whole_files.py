@@ -1,4 +1,4 @@
-"""Files that are read and replaced whole: whatever fails, a reader finds the content of before or the new one."""
+"""Files that are read and replaced whole: whatever fails, a reader finds the old or the new content."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def text_or_empty(path: Path) -> str:
 def replacing_file(path: Path, mode: int = 0o666, *, synced: bool = True, ending: str = "new") -> Iterator[BinaryIO]:
     """A new file, which takes the place of `path` when the block ends well, and is durable then.
 
-    Unless `synced`, a power cut may leave the content of before, nothing, or zeros: that is for figures that are
-    written again and again. It is made as `.NAME.ENDING`, so writers that may meet need an `ending` each. A link that
+    Unless `synced`, a power cut may leave the old content, nothing, or zeros: that is for figures that are
+    written again and again. It is made as `.NAME.ENDING`, so concurrent writers need an `ending` each. A link that
     was laid there is not followed. Raises: OSError.
     """
     temporary = path.with_name(f".{path.name}.{ending}")

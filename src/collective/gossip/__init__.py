@@ -2,8 +2,9 @@
 
 *Engine*: decides what one member does about a message or at a moment, and returns *effects*. *Statement*: a JOIN,
 UPDATE or LEAVE that a member signed about itself. *Heartbeat*: a message for one recipient. *Push*: new entries on
-their way down a tree. *Notice*: how far a feed has got at a member. *Digest*: all of that, for comparing. *Suspicion*:
-a member did not answer. *Incarnation*: a member's count of its starts and of suspicions that it answered.
+their way down a tree. *Notice*: how far a feed has got at a member. *Digest*: the heads of all shared feeds, for
+comparing. *Suspicion*: a member did not answer. *Incarnation*: a member's count of its starts and of suspicions that it
+answered.
 """
 
 from collective.gossip.announcements import LocalMember

@@ -89,7 +89,7 @@ class Statements:
             try:
                 self.keep(verify_statement(signed.SerializeToString(), self.verify))
             except CollectiveError:
-                continue  # of a member that is none any more, or of a version no longer spoken: it comes again
+                continue  # of a former member, or of an unsupported version: a valid one will arrive again
         return True
 
     def saved(self) -> bytes:
@@ -121,7 +121,7 @@ class Statements:
         return verified
 
     def fill(self, message: GossipMessage) -> GossipMessage:
-        """What every message of this member says."""
+        """Set the fields that every message of this member has."""
         message.version, message.oldest_version = GOSSIP.newest, GOSSIP.oldest
         message.source = str(self.own.address)
         message.incarnation = self.incarnation
@@ -158,7 +158,7 @@ class Statements:
         return self._latest.get(domain)
 
     def retain(self, domains: Iterable[str]) -> None:
-        """Forget all who are not among these members."""
+        """Forget the statements of all but these members."""
         for domain in self._latest.keys() - set(domains) - {self.own.domain}:
             self._sum ^= _number(self._latest.pop(domain))
             self.dirty = True
@@ -174,7 +174,7 @@ class Statements:
         ]
 
     def differing(self, stamps: Iterable[StatementStamp], complete: bool) -> tuple[list[str], list[str]]:
-        """(members whose statement the other lacks, whose is lacking here)."""
+        """(members whose newest statement the peer lacks, members whose newest statement this member lacks)."""
         theirs = {stamp.member: (stamp.incarnation, stamp.lamport) for stamp in stamps}
         newer = [
             domain

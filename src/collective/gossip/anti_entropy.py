@@ -31,8 +31,8 @@ _CONTEXT = "collective 2026 gossip summary 1"
 MAX_DIGEST_HEADS = 1024  # feeds in one digest; more go in several
 MAX_DISPUTED = 256
 ASK_TIMES = 3
-WAIT_SECONDS = 15.0  # for another's pull, times those who wait: what two send at once is in vain, and seldom sent so …
-MOST_WAITING = 4  # … but no member waits for longer than for so many, for each pull of its feed
+WAIT_SECONDS = 15.0  # per waiting peer, before a feed is pulled from a second peer too: duplicates waste the link
+MOST_WAITING = 4  # at most so many waiting peers count, for each pull of the feed that is under way
 DEFER_SECONDS = 10.0  # after a pull that broke off, if others wait: enough for two comparisons with them
 
 MayFollow = Callable[[str, bytes], bool]  # (member domain, feed id)
@@ -58,15 +58,15 @@ class Difference(NamedTuple):
 
 @dataclass
 class _Schedule:
-    """Where comparing with one peer stands."""
+    """When to compare with one peer next, and what the last summaries showed."""
 
     due: float | None = None
     not_before: float = 0.0
     backoff: float = 0.0
     unanswered: int = 0
     difference: tuple[bytes, bytes] | None = None  # the pair of differing summaries seen last
-    recheck_at: float | None = None  # when the peer gets our summary once more, because of that
-    same: tuple[float, bytes] | None = None  # when the peer's summary was ours, and which
+    recheck_at: float | None = None  # when to send our summary again, to see whether that difference lasts
+    same: tuple[float, bytes] | None = None  # when the summaries last matched, and their value
 
     def due_by(self, moment: float) -> None:
         self.due = moment if self.due is None else min(self.due, moment)
@@ -80,11 +80,11 @@ class AntiEntropy:
     may_follow: MayFollow
     own: str
     heads: dict[bytes, Head] = field(default_factory=dict)
-    pulling: dict[str, frozenset[bytes]] = field(default_factory=dict)  # from whom -> feeds
+    pulling: dict[str, frozenset[bytes]] = field(default_factory=dict)  # peer -> feeds
     _claims: dict[str, frozenset[bytes]] = field(default_factory=dict)  # of those, what no other pull has completed
     _schedules: dict[str, _Schedule] = field(default_factory=lambda: defaultdict(_Schedule))
-    _waiting: dict[str, float] = field(default_factory=dict)  # who has what is being pulled from another -> since when
-    _deferred: dict[str, float] = field(default_factory=dict)  # who broke off -> until when others come first
+    _waiting: dict[str, float] = field(default_factory=dict)  # peer with feeds being pulled elsewhere -> since when
+    _deferred: dict[str, float] = field(default_factory=dict)  # peer whose pull broke off -> until when others go first
     _disputes: dict[tuple[str, bytes], bytes] = field(default_factory=dict)  # (peer, feed) -> the hash it has there
     _disputed: dict[tuple[bytes, bytes], None] = field(default_factory=lambda: BoundedMap(MAX_DISPUTED))  # fetched
 
@@ -96,7 +96,7 @@ class AntiEntropy:
         schedule.due, schedule.unanswered = max(now, schedule.not_before), 0
 
     def due(self) -> float:
-        """When the next comparison, or second look, is due."""
+        """When the next comparison, or recheck, is due."""
         moments = [
             moment
             for schedule in self._schedules.values()
@@ -106,12 +106,13 @@ class AntiEntropy:
         return min(moments, default=float("inf"))
 
     def schedule_recheck(self, peer: str, now: float) -> None:
-        """A difference was seen once: the peer is to see soon whether it lasts, and not only by the next heartbeat."""
+        """The summaries differed once: send ours again soon, so that the peer sees before the next heartbeat whether
+        the difference lasts."""
         schedule = self._schedules[peer]
         schedule.recheck_at = schedule.recheck_at or now + self.settings.second_look_seconds
 
     def take_rechecks(self, now: float) -> list[str]:
-        """Whom to tell our summary once more."""
+        """The peers that are due to get our summary again."""
         peers = [
             peer
             for peer, schedule in self._schedules.items()
@@ -137,7 +138,7 @@ class AntiEntropy:
         return peers
 
     def progressed(self, peer: str) -> None:
-        """Something came of it: the next comparison need not wait."""
+        """The peer brought new entries, or is back: reset its back-off."""
         self._schedules[peer] = _Schedule()
 
     def forget(self, peer: str) -> None:
@@ -158,8 +159,8 @@ class AntiEntropy:
         return hasher.digest(16)
 
     def differs(self, peer: str, ours: bytes, theirs: bytes, now: float, *, again: bool) -> bool:
-        """Take note of a peer's summary. True when it differs; seen twice the same, or `again` at a second look, it is
-        compared: a difference seen once is mostly news on its way.
+        """Record a peer's summary; True if it differs from ours. A comparison is scheduled only if the same difference
+        is seen twice, or in a recheck (`again`): seen once, it is usually an update in flight.
         """
         schedule = self._schedules[peer]
         if ours == theirs:
@@ -172,7 +173,8 @@ class AntiEntropy:
         return True
 
     def is_in_sync(self, peer: str, ours: bytes, now: float) -> bool:
-        """Whether the peer showed this same summary since the last regular comparison: another would say no more."""
+        """Whether the peer sent this same summary within the last comparison interval, so that no comparison is
+        needed."""
         schedule = self._schedules.get(peer)
         if schedule is None or schedule.same is None:
             return False
@@ -195,7 +197,8 @@ class AntiEntropy:
         return made
 
     def compare(self, peer: str, digest: Digest, complete: bool) -> Difference:
-        """What is missing on either side. `complete`: what the digest's range does not name, the peer has not."""
+        """What is missing on either side. `complete`: the peer lacks every feed in the digest's range that the digest
+        omits."""
         if schedule := self._schedules.get(peer):  # it has answered
             schedule.due, schedule.unanswered = None, 0
         missing_here: list[bytes] = []
@@ -221,16 +224,16 @@ class AntiEntropy:
     # ------------------------------------------------------------ pulling
 
     def with_other_digests(self, missing: list[bytes], known: Mapping[bytes, Place]) -> list[bytes]:
-        """Add what is missing by a peer's other digests. Only the first of them starts a pull, and its feeds may be
-        defined in a feed of a later one."""
+        """Add the feeds that the peer's other digests showed as missing. Only the first digest starts a pull, and its
+        feeds may be defined in a feed of a later one."""
         if not missing or len(known) <= MAX_DIGEST_HEADS:
             return missing
         own = {feed: head.place for feed, head in self.heads.items()}
         return sorted({*missing, *(feed for feed, place in known.items() if place > own.get(feed, NOWHERE))})
 
     def begin_pull(self, peer: str, feeds: Collection[bytes], now: float) -> list[bytes]:
-        """Which of the feeds to pull from this peer now; the others are on their way from another peer, and the peer
-        waits for that, but not for ever.
+        """The feeds to pull from this peer now. Feeds that are being pulled from another peer are left out, until this
+        peer has waited long enough.
         """
         if peer in self.pulling:
             return []
@@ -242,7 +245,7 @@ class AntiEntropy:
         if len(free) < len(feeds):
             since = self._waiting.setdefault(peer, now)
             pulls = min(sum(feed in some for some in self._claims.values()) for feed in set(feeds).difference(free))
-            # where two are slow it is most likely this home's line, which a third would only share
+            # if two pulls are slow, this home's link is the likely cause, and a third would only share it
             turns = min(len(self._waiting), MOST_WAITING) if pulls == 1 else MOST_WAITING * pulls
             enough = since + WAIT_SECONDS * turns
             if now < enough:
@@ -260,7 +263,7 @@ class AntiEntropy:
         return any(feed in feeds for feeds in self._claims.values())
 
     def end_pull(self, peer: str, now: float, *, complete: bool) -> frozenset[bytes]:
-        """A pull of these feeds ended. Peers that offered the same feeds are compared with."""
+        """End the pull from a peer and return its feeds. Schedules a comparison with the peers that waited."""
         for other in sorted(self._waiting):
             self.want(other, now)
         if not complete:
@@ -286,7 +289,7 @@ class AntiEntropy:
         return there, here
 
     def known_all(self, peer: str) -> dict[bytes, Place]:
-        """What a peer has whose summary is ours."""
+        """The position of each feed at a peer whose summary equals ours."""
         return {feed: self.heads[feed].place for feed in self._shared(peer)}
 
     def _shared(self, peer: str) -> Iterable[bytes]:
@@ -298,7 +301,7 @@ class AntiEntropy:
 
 
 def _contradict(one: Head, other: Head) -> bool:
-    """Whether two writers made them: two hashes at one place, or two epochs with one number."""
+    """Whether two heads show a fork: two hashes at one position, or two epochs with one number."""
     if one.place == other.place:
         return one.hash != other.hash
     return one.epoch_number == other.epoch_number and one.epoch_id != other.epoch_id

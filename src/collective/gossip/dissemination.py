@@ -2,10 +2,10 @@
 
 A new entry goes at once to `fanout` followers of its feed. Each gets a part of the ring of names to pass it on in, and
 divides that part again: without loss every follower gets it exactly once, after log n hops. Trees break where messages
-are lost or a member is down. So a member with news also sends its head, without the entries, to `fanout` others each
-round, for about log n rounds or until all are known to have it; a member that lacks it answers and gets the entries.
-Every answer "I have it" shortens that. Statements and suspicions are as small as a notice and travel by rounds alone;
-receiving one again shortens its life.
+are lost or a member is down. So a member with new entries also sends its head, without the entries, to `fanout` others
+each round, for about log n rounds or until all are known to have it; a member that lacks it answers and gets the
+entries. Every answer "I have it" shortens that. Statements and suspicions are as small as a notice and travel by rounds
+alone; receiving one again shortens its life.
 
 During a stream of entries nearly all notices are needless, and outnumber the pushes. So rounds of notices are spaced
 out after a burst, until an answer shows that a member lacks something.
@@ -72,7 +72,7 @@ def all_but(name: str) -> Interval:
 
 
 class RingSegment(NamedTuple):
-    """A peer, and the part of the ring it passes news on in."""
+    """A peer, and the part of the ring that it forwards the entries to."""
 
     target: str
     interval: Interval
@@ -103,7 +103,7 @@ class FeedUpdate:
     head: Head
     entries: list[tuple[int, bytes]]
     rounds_left: int
-    acks_left: int  # how many more may say that they have it before it is no longer relayed
+    acks_left: int  # after so many more answers "I have it", notices stop
     overdue_at: float  # until then a follower that lacks them is most likely about to get them
     has_it: set[str] = field(default_factory=set)
     notified: set[str] = field(default_factory=set)  # who was sent a notice of this head
@@ -119,7 +119,7 @@ class Rumour:
 
 
 class Dissemination:
-    """What is new here and who may not have it yet."""
+    """Recent feed updates and rumours, and the peers that are known to have them."""
 
     def __init__(self, settings: GossipSettings, random: Random) -> None:
         self._settings = settings
@@ -143,16 +143,16 @@ class Dissemination:
         self.next_round = min(self.next_round, now)
 
     def note_duplicate(self, key: Hashable, peer: str, *, is_compared: bool) -> None:
-        """A peer sent the same rumour, so more members have it than was counted. `is_compared`: a member that it misses
-        finds it by comparing, so it is sent on in one round less.
+        """A peer sent a rumour that is known here. `is_compared`: anti-entropy repairs a loss of this rumour, so it is
+        relayed for one round less.
         """
         if rumour := self.rumours.get(key):
             rumour.has_it.add(peer)
             rumour.rounds_left -= is_compared
 
     def note_answer(self, peer: str, feed: bytes, head: Head, answer: bool, asked_at: float) -> None:
-        """A peer said how far a feed has got there. In answer to a notice: the news are not as new as was thought, or,
-        where a member lacks them, not as old. `asked_at`: the earliest that the notice may have been made.
+        """Record a peer's head of a feed. An `answer` that has the update shortens the notices; an overdue one that
+        lacks it prolongs them. `asked_at`: the earliest time at which the notice may have been sent.
         """
         update = self.feeds.get(feed)
         if update is None:
@@ -170,8 +170,8 @@ class Dissemination:
         return update.entries[0][0] if update is not None and update.entries else 0
 
     def entries_for(self, peer: str, feed: bytes, seq: int) -> list[tuple[int, bytes]]:
-        """The entries at hand that directly follow `seq`, with which a peer answered. None if that was in answer to an
-        earlier head: it asked for nothing then, and gets these down the tree."""
+        """The cached entries that directly follow `seq`, the head in a peer's answer. Empty if the peer answered a
+        notice of an earlier head: it gets the newer entries down the tree."""
         first = self.first_seq(feed)
         if 0 < first <= seq + 1 and peer in self.feeds[feed].notified:
             return self.feeds[feed].entries[seq + 1 - first :]
@@ -180,7 +180,7 @@ class Dissemination:
     def round(
         self, live: Collection[str], followers: Callable[[bytes], Sequence[str]], now: float
     ) -> tuple[dict[str, list[bytes]], dict[str, list[Payload]]]:
-        """One round: (peer -> feeds whose heads to tell, peer -> statements and suspicions to tell)."""
+        """One round: (peer -> feeds whose heads to send, peer -> statements and suspicions to send)."""
         heads: dict[str, list[bytes]] = {}
         payloads: dict[str, list[Payload]] = {}
         for feed, update in [] if self._notice_rounds.wait_seconds(now) else list(self.feeds.items()):

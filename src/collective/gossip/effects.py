@@ -11,7 +11,7 @@ from collective.wire.feed_pb2 import Endpoint
 
 @dataclass(frozen=True)
 class Send:
-    """Hand this message to a peer; if that fails, say so by `unreachable`."""
+    """Hand this message to a peer; if that fails, call `unreachable`."""
 
     peer: str
     raw: bytes
@@ -19,7 +19,7 @@ class Send:
 
 @dataclass(frozen=True)
 class Deliver:
-    """Entries of one feed, in order, not verified yet, said to lead up to `place`; if they do not, say `refused`."""
+    """Unverified entries of one feed, in order, that should lead up to `place`; if they do not, call `refused`."""
 
     peer: str
     feed: bytes

@@ -64,7 +64,7 @@ NO_HEAD = Head(0, b"", 0, b"")
 
 @dataclass(frozen=True)
 class PendingEntries:
-    """Entries handed to the catalogue, or being `pulled` because of a push, and where to pass them on."""
+    """Entries being delivered to the catalogue, or `pulled` after a push, and the ring interval to forward them to."""
 
     place: Place
     interval: Interval
@@ -101,7 +101,7 @@ class Engine:
         self._effects: list[Effect] = []
         self._arriving: dict[bytes, PendingEntries] = {}
         self._asked: dict[bytes, list[float]] = {}  # when entries of a feed were last asked for by answering a notice
-        self._introduce: set[str] = set()  # who needs this member's certificates with the next message
+        self._introduce: set[str] = set()  # peers that get our certificates with the next message
         self._shared: dict[str, frozenset[bytes]] = {}
         self._next_gossip = float("inf")
 
@@ -136,7 +136,7 @@ class Engine:
         return self._finish()
 
     def describe(self, endpoints: Sequence[Endpoint], datastores: Sequence[bytes], now: float) -> list[Effect]:
-        """Where this member can be reached and what it has; sent to all when it changed."""
+        """Set this member's endpoints and DataStores, and announce them if they changed."""
         own = self.statements.own
         if list(endpoints) != list(own.endpoints) or list(datastores) != list(own.datastores):
             self.statements.own = replace(own, endpoints=tuple(endpoints), datastores=tuple(datastores))
@@ -151,11 +151,12 @@ class Engine:
         return self._finish()
 
     def advanced(self, feed: bytes, head: Head, entries: Sequence[tuple[int, bytes]], now: float) -> list[Effect]:
-        """A feed has got to `head` here, by its writer here or by what came. `entries` (seq, bytes) lead up to it."""
+        """The local feed has reached `head`, by a local write or by received entries. `entries` (seq, bytes) lead up to
+        it."""
         before = self.entropy.heads.get(feed)
         self.entropy.heads[feed] = head
         if before is not None and head.place <= before.place:
-            return self._finish()  # un-applied here: what takes its place is no news yet
+            return self._finish()  # rolled back or unchanged: there is nothing to spread
         arriving = self._arriving.get(feed)
         if arriving is not None and head.place >= arriving.place:
             del self._arriving[feed]
@@ -168,7 +169,7 @@ class Engine:
         self.dissemination.advanced(feed, head, entries, len(followers), had_it, now)
         parts = divide([one for one in followers if one not in had_it], interval, self.settings.fanout, self._random)
         is_catching_up = head.place < arriving.place if arriving else self.entropy.is_pulled(feed)
-        if not is_catching_up:  # else it is news only to this member, and rounds are enough
+        if not is_catching_up:  # else the others have these entries already, and notices are enough
             for part in parts:
                 self._push(part.target, feed, entries, part.interval)
         if before is None:
@@ -178,7 +179,7 @@ class Engine:
         return self._finish()
 
     def rights_changed(self, now: float) -> list[Effect]:
-        """`may_follow` answers otherwise for a member: tell it which of the feeds it may follow from now on."""
+        """Rights have changed: send each member a notice of the feeds that it may newly follow."""
         for peer in self.membership.live():
             shared = frozenset(self.entropy.known_all(peer))
             for feed in sorted(shared - self._shared.get(peer, shared)):
@@ -187,15 +188,15 @@ class Engine:
         return self._finish()
 
     def refused(self, peer: str, feed: bytes, now: float) -> list[Effect]:
-        """What came of a feed did not fit, mostly because something before it is missing, or was not what the peer
-        said: compare with it.
+        """Entries from a peer were refused, usually because earlier ones are missing, or did not reach the announced
+        head: compare with that peer.
         """
         self._arriving.pop(feed, None)
         self.entropy.want(peer, now)
         return self._finish()
 
     def pulled(self, peer: str, complete: bool, progress: bool, now: float) -> list[Effect]:
-        """A pull ended: with everything, and with anything that was new."""
+        """A pull ended. `complete`: the peer sent everything; `progress`: some of it was new."""
         for feed in self.entropy.end_pull(peer, now, complete=complete):
             if (arriving := self._arriving.get(feed)) and arriving.peer == peer and arriving.pulled:
                 del self._arriving[feed]
@@ -219,7 +220,7 @@ class Engine:
         return min(self.membership.due(), self.dissemination.next_round, self.entropy.due(), self._next_gossip)
 
     def tick(self, now: float) -> list[Effect]:
-        """What time brings: probes, rounds, comparisons."""
+        """Run what is due: probes, rounds, comparisons."""
         self._carry_out(self.membership.tick(now), now)
         if now >= self._next_gossip:
             self._next_gossip = now + self.settings.gossip_seconds
@@ -229,7 +230,7 @@ class Engine:
                     self.entropy.want(peer, now)
         for peer in self.entropy.take_rechecks(now):
             if peer in self.membership.peers:
-                # beside a probe's answer it would not count as a second look
+                # in one message with a probe's answer it would not count as a recheck
                 self._batch.to(peer, single="probe", answer=True).summary = self._summary(peer)
         for peer in self.entropy.take_due(now):
             if peer in self.membership.peers:
@@ -259,7 +260,7 @@ class Engine:
         self.statements.lamport = max(self.statements.lamport, message.lamport)
         peer = self._peer(sender, now)
         if not peer.window.take(message.lamport):
-            # a repetition, or a member that lost its counters: the stamp of an empty answer helps it on
+            # a replay, or the sender lost its counters: an empty answer's stamp advances its clock
             if not message.answer:
                 self._batch.to(sender, answer=True)
             return self._finish()
@@ -267,7 +268,7 @@ class Engine:
             self._introduce.add(sender)
         statement = self.statements.get(sender)
         if statement is not None and statement.message.incarnation > message.incarnation:
-            self._add_statement(sender, statement)  # it lost its counters: they stand in there
+            self._add_statement(sender, statement)  # it lost its counters, and learns them from this statement
         self._carry_out(self.membership.heard(sender, message.incarnation, now), now)
         for signed in message.statements:
             self._take_statement(peer, signed, now)
@@ -294,7 +295,7 @@ class Engine:
             self.dissemination.note_duplicate(("statement", verified.domain), peer.domain, is_compared=True)
             return
         if verified.domain == self.own:
-            # an earlier life of this member, whose counters were lost
+            # this member's own statement, from before it lost its counters
             self._spread(self.statements.state_myself(UPDATE, verified.message.incarnation + 1), now)
             return
         self._peer(verified.domain, now)
@@ -358,17 +359,18 @@ class Engine:
             self._arriving[feed] = PendingEntries(head.place, interval, peer.domain, pulled=True)
 
     def _pass_on(self, feed: bytes, interval: Interval, source: str) -> None:
-        """Serve a part of the ring with news that is here already."""
+        """Forward an update that is here already to an interval of the ring."""
         has_it = self.dissemination.feeds[feed].has_it
         ring = [domain for domain in self._followers(feed) if domain not in has_it and domain != source]
         for part in divide(ring, interval, self.settings.fanout, self._random):
             self._push(part.target, feed, self.dissemination.feeds[feed].entries, part.interval)
 
     def _take_notice(self, peer: Peer, notice: Notice, answer: bool, now: float) -> None:
-        """A peer says how far a feed is there: who is behind answers, who is asked sends."""
+        """Handle a peer's head of a feed: ask for or pull the entries if it is ahead, else answer or push what it
+        lacks."""
         feed, head = notice.head.feed_id, head_of(notice.head)
         if not self._may_follow(self.own, feed):
-            self.entropy.want(peer.domain, now)  # what says that this member may follow it has not arrived
+            self.entropy.want(peer.domain, now)  # the entry that lets this member follow it has not arrived
             return
         self.dissemination.note_answer(peer.domain, feed, head, answer, now - 2 * peer.round_trip_seconds)
         peer.known[feed] = max(peer.known.get(feed, NOWHERE), head.place)
@@ -384,12 +386,12 @@ class Engine:
                 if head.place <= self.entropy.heads[feed].place:  # else it is on its way to the catalogue, not missing
                     self._notice(peer.domain, feed, answer=True)
             elif head.epoch_number not in (0, self.entropy.heads[feed].epoch_number):
-                self._push(peer.domain, feed, (), NOBODY)  # its chain may end elsewhere than ours goes on: it pulls
+                self._push(peer.domain, feed, (), NOBODY)  # its epoch may diverge from ours, so it has to pull
             elif entries := self.dissemination.entries_for(peer.domain, feed, head.seq):
                 self._push(peer.domain, feed, entries, NOBODY)
 
     def _may_ask(self, feed: bytes, now: float) -> bool:
-        """Whether to ask one more for the same entries: not all who tell of them, but not one alone either."""
+        """Whether to ask another peer for this feed's entries: at most ASKED_PER_ROUND are asked in a round."""
         asked = [when for when in self._asked.get(feed, ()) if now - when < self.settings.round_seconds]
         if len(asked) >= ASKED_PER_ROUND:
             return False
@@ -415,13 +417,13 @@ class Engine:
     def _take_digest(self, peer: Peer, message: GossipMessage, now: float) -> None:
         digest, complete = message.digest, not message.answer
         if len(peer.known) > MOST_KNOWN:
-            peer.known.clear()  # it names feeds that there are not
+            peer.known.clear()  # the peer names feeds that do not exist
         for sent in digest.heads:
             peer.known[sent.feed_id] = head_of(sent).place
         peer.compared = True
         difference = self.entropy.compare(peer.domain, digest, complete)
         for feed in {feed for feed, _ in difference.missing_there} - {sent.feed_id for sent in digest.heads}:
-            peer.known.pop(feed, None)  # it was lost there with a database
+            peer.known.pop(feed, None)  # the peer lost the feed with its database
         missing = self.entropy.with_other_digests(difference.missing_here, peer.known)
         self._pull(peer.domain, [feed for feed in missing if not self._is_delivering(feed)], now)
         newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
@@ -452,7 +454,7 @@ class Engine:
             suspicion = Suspicion(member=peer.domain, incarnation=peer.incarnation, accusers=accusers)
             self.dissemination.spread(key, suspicion, len(self.membership.peers), now)
         elif peer.state is State.ALIVE:
-            # heard again: it may have missed much, and, away for long, may not know where this member is now
+            # it is back: it may have missed entries and, after a long absence, our new endpoints
             if old is not State.SUSPECT:
                 self.entropy.progressed(peer.domain)
                 if (statement := self.statements.get(self.own)) is not None:
@@ -488,7 +490,7 @@ class Engine:
         self._batch.to(peer, push).pushes.append(push)
 
     def _notice(self, peer: str, feed: bytes, *, answer: bool = False) -> None:
-        """Tell a peer how far a feed has got here, at 0 when there is nothing of it."""
+        """Send a peer the local head of a feed; seq 0 if the feed is not here."""
         head = self.entropy.heads.get(feed, NO_HEAD)
         notice = Notice(head=feed_head(feed, head), first_seq=self.dissemination.first_seq(feed))
         self._batch.to(peer, notice, answer=answer).notices.append(notice)
@@ -506,7 +508,8 @@ class Engine:
         return bool(free)
 
     def _own_place(self, feed: bytes) -> Place:
-        """How far a feed has got, what is on its way to the catalogue included; what is being pulled may never come."""
+        """A feed's local position, including entries being delivered to the catalogue, but not those being pulled,
+        which may never come."""
         head = self.entropy.heads.get(feed)
         delivering = self._arriving[feed].place if self._is_delivering(feed) else NOWHERE
         return max(head.place if head else NOWHERE, delivering)
@@ -527,7 +530,7 @@ class Engine:
             message.summary = self._summary(peer)  # one that has waited could show the peer as caught up
         recipient = self.membership.peers.get(peer)
         if recipient is not None and recipient.state in (State.SUSPECT, State.DEAD) and recipient.incarnation:
-            # it is the first that should know what is thought of it
+            # send the suspicion to the suspect itself, so that it can refute it
             message.suspicions.add(member=peer, incarnation=recipient.incarnation, accusers=[self.own])
         if peer in self._introduce or not self.membership.is_live(peer):
             message.certificates.extend(self.statements.own.certificates)

@@ -32,7 +32,7 @@ from collective.gossip.messages import MAX_ACCUSERS, ReplayWindow
 from collective.gossip.settings import GossipSettings
 from collective.wire.gossip_pb2 import Probe
 
-DIALS_AT_ONCE = 16  # of those who are away, per second look
+DIALS_AT_ONCE = 16  # probes of members that are not alive, in one tick
 TURN_SECONDS = 0.5  # how much later one of two asks than the other: more than a round trip
 MOST_ROUND_TRIP_SECONDS = 5.0  # behind a modem's full buffer; a slower call stretches the timeouts no further
 SUSPECT_ROUND_TRIPS = 4  # a new connection, and a call over it
@@ -65,7 +65,7 @@ class Peer:
     round_trip_seconds: float = 0.0  # of the last call to it
     accusers: set[str] = field(default_factory=set)
     suspected_at: float = 0.0
-    probe_at: float = 0.0  # the next second look, or the next dialling
+    probe_at: float = 0.0  # the next probe while it is not alive
     window: ReplayWindow = field(default_factory=ReplayWindow)
     known: dict[bytes, Place] = field(default_factory=dict)
     compared: bool = False  # whether heads were ever compared with it
@@ -97,11 +97,11 @@ Action = SendProbe | StateChanged
 class _Probe:
     target: str
     due: float
-    counts: bool  # whether silence makes a suspect
+    counts: bool  # whether a timeout leads to a suspicion
     asked: bool = False  # helpers were asked
     helpers: int = 0
-    answers: int = 0  # helpers that said they are there themselves
-    asker: str = ""  # for whom this probe is made, and its nonce
+    answers: int = 0  # NACKs from helpers
+    asker: str = ""  # the member that requested this indirect probe, and its nonce
     asker_nonce: int = 0
 
 
@@ -151,7 +151,7 @@ class Membership:
     # ------------------------------------------------------------ what members send
 
     def heard(self, domain: str, incarnation: int, now: float) -> list[Action]:
-        """Something fresh came from the member itself."""
+        """A message that is no replay came from the member itself."""
         peer = self.peers.get(domain)
         if peer is None or (peer.state is State.LEFT and incarnation <= peer.incarnation):
             return []
@@ -175,7 +175,7 @@ class Membership:
         return self._become(peer, State.UNKNOWN, now) if peer.state is State.LEFT else []
 
     def left(self, domain: str, incarnation: int, now: float) -> list[Action]:
-        """The member said that it goes."""
+        """The member announced that it leaves."""
         peer = self.peers.get(domain)
         if peer is None or incarnation < peer.incarnation:
             return []
@@ -183,7 +183,7 @@ class Membership:
         return self._become(peer, State.LEFT, now)
 
     def accused(self, domain: str, incarnation: int, accusers: Iterable[str], now: float) -> list[Action]:
-        """Others suspect a member. Nothing follows unless that is news."""
+        """Others suspect a member. Returns actions only if it was not suspected here yet."""
         peer = self.peers.get(domain)
         if peer is None or incarnation < peer.incarnation or peer.state not in REACHABLE:
             return []
@@ -204,7 +204,7 @@ class Membership:
         return [SendProbe(probe.asker, Probe.ACK, probe.asker_nonce, source)] if probe.asker else []
 
     def not_answered(self, nonce: int) -> None:
-        """A helper said that it is there itself, but the target is not."""
+        """A helper sent a NACK: the helper is reachable, but the target did not answer it."""
         if probe := self._probes.get(nonce):
             probe.answers += 1
 
@@ -231,7 +231,7 @@ class Membership:
         if peer is None or peer.state is not State.ALIVE or any(probe.counts for probe in probes):
             return []
         if now - peer.last_probed < self._settings.second_look_seconds:
-            return []  # where all that is sent fails, and others reach it, that must not double what is sent
+            return []  # if every send fails while others reach the member, probes must not double the traffic
         return [self._probe(domain, now, counts=True)]
 
     # ------------------------------------------------------------ what time brings
@@ -248,7 +248,7 @@ class Membership:
         return min([self._next_heartbeat, *moments])
 
     def tick(self, now: float) -> list[Action]:
-        """Probes that are due, silences that end, looks at suspects, dialling of those who are away."""
+        """Send the heartbeat's probes, time out unanswered ones, and probe suspects and absent members."""
         actions: list[Action] = []
         if now >= self._next_heartbeat:
             actions += self._heartbeat(now)
@@ -285,7 +285,7 @@ class Membership:
         return [self._probe(target, now, counts=True) for target in self._targets()]
 
     def _recently_seen(self, peer: Peer, now: float) -> float | None:
-        """When the only other member was heard, if that was just now and a probe would say nothing new.
+        """When the only other member last sent a message, if that is recent enough to skip the probe.
 
         With more members there is more to learn: each probe also compares what the two have.
         """

@@ -37,7 +37,7 @@ class MessageBatch:
         single: Single = "",
         answer: bool = False,
     ) -> GossipMessage:
-        """A message to the peer that has room for `part`, whose field `single` is not taken; the caller fills it in."""
+        """A message to the peer with space for `part` and the field `single` unset; the caller fills it in."""
         size = part.ByteSize() if part is not None else 0
         messages = self._open.setdefault(peer, [])
         for made in messages:

@@ -3,8 +3,8 @@
     signature = Ed25519 by the source's signing key over TAG and the message's bytes
 
 JOIN, UPDATE and LEAVE are statements of a member about itself, and any member may relay them. A HEARTBEAT goes one hop
-to one recipient and carries statements, suspicions, news and comparisons. A message that does not verify, is too large,
-is for another member or of an unknown version is refused whole. Stamps seen before are ignored (`ReplayWindow`).
+to one recipient and carries statements, suspicions, entries and comparisons. A message that does not verify, is too
+large, is for another member or of an unknown version is refused whole. Stamps seen before are ignored (`ReplayWindow`).
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from collective.core.versions import GOSSIP
 from collective.wire.gossip_pb2 import HEARTBEAT, JOIN, LEAVE, UPDATE, GossipMessage, SignedGossip
 
 TAG = b"collective gossip 1\0"
-MAX_MESSAGE_BYTES = 512 * 1024  # a digest of 1,024 feeds and 1,024 members, or 64 KiB of news with its envelope
+MAX_MESSAGE_BYTES = 512 * 1024  # a digest of 1,024 feeds and 1,024 members, or 64 KiB of entries and envelope
 MAX_STATEMENT_BYTES = 8 * 1024  # two certificates, some endpoints, the paths of some DataStores
 MAX_REPEATED = 1024  # statements, suspicions, pushes, notices, heads, stamps in one message
 MAX_ENDPOINTS = 16
 MAX_DATASTORES = 64
 MAX_ACCUSERS = 8
 WINDOW = 256  # stamps of one source that may arrive out of order
-MOST_LEAP = 1 << 40  # a Lamport stamp further ahead than that was not counted up to
+MOST_LEAP = 1 << 40  # no honest member's Lamport stamp is further ahead than this
 
 Sign = Callable[[bytes], bytes]
 # (member domain, what was signed, signature, certificates the message brought); raises Refused
@@ -110,7 +110,7 @@ def _verify(raw: bytes, limit: int, verify: Verify) -> VerifiedMessage:
 
 
 class ReplayWindow:
-    """Which stamps of one source were seen: the last ones by number, all older ones by rule."""
+    """Replay detection for one source: remembers its last WINDOW stamps, and rejects all older ones."""
 
     def __init__(self) -> None:
         self._seen: OrderedDict[int, None] = OrderedDict()  # the oldest first

@@ -13,7 +13,7 @@ class GossipSettings:
     connection breaks. A member whose local health falls at that moment may take up to 43 s. On a slow line
     probe and suspicion together last six round trips.
 
-    `fanout`: to how many peers a member sends news. `gossip_seconds`: how often heads are compared with a peer.
+    `fanout`: to how many peers a member pushes. `gossip_seconds`: how often heads are compared with a peer.
     `heartbeat_seconds`: how often each member probes. `round_seconds`: how often what is still new is relayed.
     `probe_seconds`: the wait for an answer, direct and again through others. `helpers`: how many others are asked.
     `suspicion_least_seconds`, `suspicion_most_seconds`: how long a suspect may answer, with all accusers and with one.

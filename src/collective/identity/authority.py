@@ -2,10 +2,10 @@
 
     root CA (Ed25519, 5 years) -> member CA (Ed25519, pathlen 0, as long) -> leaf (ECDSA P-256, 90 days)
 
-Every certificate ends before its issuer does, and begins when its issuer does: a later begin would guard nothing, and
-lock homes out whose clock is behind, or was ahead when it was made. The root and the member CAs are signed again in
-time, for the same key and names, so that all that they signed before goes on counting. The member CA carries critical
-name constraints: its own DNS domain and e-mail host and nothing else.
+Every certificate ends before its issuer does, and begins when its issuer does: a later start would protect nothing, and
+would lock out homes whose clock is behind, or was ahead at issue. The root and the member CAs are signed again in time,
+for the same key and names, so that everything they signed stays valid. The member CA carries critical name
+constraints: its own DNS domain and e-mail host and nothing else.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from collective.identity.keys import generate_signing_key, load_key_of, load_tru
 
 DAY_SECONDS = 86400.0
 ROOT_SECONDS = 5 * 365.25 * DAY_SECONDS
-ROOT_RENEWAL_SECONDS = ROOT_SECONDS / 2  # left of the root when it is signed again: homes may be off as long
+ROOT_RENEWAL_SECONDS = ROOT_SECONDS / 2  # validity left at renewal: a home may be off for that long
 LEAF_SECONDS = 90 * DAY_SECONDS
 FIRST_MOMENT = 946_684_800.0  # 2000: when the root begins
 MARGIN_SECONDS = 60.0  # a clamped certificate ends this much before its issuer
@@ -97,7 +97,7 @@ class RootAuthority:
         return self._member_certificate(domain, key, now, valid_from(self.certificate))
 
     def is_due(self, now: float) -> bool:
-        """Whether the root's certificate is to be signed again: half of its time is over, or it has not begun."""
+        """Whether the root certificate needs renewal: half of its lifetime is over, or it is not valid yet."""
         return now < valid_from(self.certificate) or now > valid_until(self.certificate) - ROOT_RENEWAL_SECONDS
 
     def renewed(self, now: float) -> RootAuthority:
@@ -107,7 +107,7 @@ class RootAuthority:
         return RootAuthority(_root_certificate(self.federation_domain, self.key, begins, ends), self.key)
 
     def outlives(self, member_ca: x509.Certificate, now: float) -> bool:
-        """Whether a member's CA is to be signed again: it would end sooner than the root lets it, or has not begun."""
+        """Whether a member CA needs renewal: it expires sooner than the root allows, or is not valid yet."""
         return valid_until(member_ca) < valid_until(self.certificate) - MARGIN_SECONDS or now < valid_from(member_ca)
 
     def sign_again(self, member_ca: x509.Certificate, now: float) -> x509.Certificate:

@@ -5,7 +5,7 @@
     LABEL-cert.crt, LABEL-cert.key                  its coordinator's leaf
     NAME.crt, NAME.key (member-ca.crt, root-ca.crt) a further component, in a form that a home's identity folder takes
 
-Nothing that is there is overwritten; all names are looked at before the first is written.
+Nothing that is there is overwritten; all names are checked before the first is written.
 """
 
 from __future__ import annotations

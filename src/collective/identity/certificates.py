@@ -71,7 +71,7 @@ def encode_text(text: str) -> bytes:
 
 
 def decode_text(der: bytes) -> str:
-    """Back again; only the canonical encoding is taken. Raises: Corrupt."""
+    """The inverse of `encode_text`; accepts only the canonical encoding. Raises: Corrupt."""
     header = 2 if len(der) > 1 and der[1] < 0x80 else 3 if len(der) > 1 and der[1] == 0x81 else 4
     try:
         text = der[header:].decode()

@@ -26,8 +26,8 @@ from collective.identity.keys import (
 class Credentials:
     """One component's certificate, key and chain; `root` is the newest certificate of the federation's root.
 
-    Renewed certificates are taken over while the process runs; each new connection reads `chain_pem` anew, which
-    is another object after that.
+    Renewed certificates are taken over while the process runs; `chain_pem` is a new object then, which is how new
+    connections notice.
     """
 
     certificate: x509.Certificate
@@ -52,7 +52,7 @@ class Credentials:
         save_certificate(directory / f"{name}.crt", self.certificate)
 
     def take_over(self, certificate: x509.Certificate) -> None:
-        """Speak with a renewed certificate from now on. Raises: Refused when it is for another key or component."""
+        """Use a renewed certificate from now on. Raises: Refused when it is for another key or component."""
         renewed = read_identity(certificate)
         if certificate.public_key() != self.key.public_key() or renewed.address != self.identity.address:
             raise Refused(f"the renewed certificate is not for {self.identity.address} and its key")
@@ -72,7 +72,7 @@ class Credentials:
         return True
 
     def count(self, now: float) -> bool:
-        """Whether the whole chain counts at `now`, in seconds since 1970."""
+        """Whether the whole chain is valid at `now`, in seconds since 1970."""
         chain = (self.certificate, self.member_ca, self.root)
         return all(valid_from(one) <= now < valid_until(one) for one in chain)
 

@@ -48,7 +48,7 @@ class InviteKeys:
         return hmac.digest(self._tag_key, TAG_CONTEXT + self.id + self.public_key + terms, "sha256")
 
     def made(self, terms: bytes, tag: bytes) -> bool:
-        """Whether the tag is the one of these terms."""
+        """Whether the tag authenticates these terms."""
         return hmac.compare_digest(self.tag(terms), tag)
 
     def sign_join(self, request: bytes) -> bytes:

@@ -64,7 +64,7 @@ def ensure_private_directory(path: Path) -> None:
 
 
 def check_private_directory(path: Path) -> None:
-    """Refuse a folder of keys that others may look into; one that is missing is its reader's to tell.
+    """Refuse a folder of keys that others may look into; a missing folder is left to the caller.
 
     Raises: Misconfigured.
     """
@@ -102,7 +102,7 @@ def write_public(path: Path, content: bytes) -> None:
 
 
 def _chmod_command(path: Path) -> str:
-    """The command that closes this secret and all beside it: a copy from a USB stick has left every one open."""
+    """A chmod command for this secret and the open ones beside it: a copy from a USB stick leaves all of them open."""
     beside = [one for ending in SECRETS for one in path.parent.glob(ending) if one.stat().st_mode & 0o077]
     return f"chmod 600 {' '.join(quote(str(one)) for one in sorted({path, *beside}))}"
 

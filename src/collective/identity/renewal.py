@@ -1,6 +1,7 @@
 """Renewal of certificates: key, names, kind and capabilities stay, and the time begins anew.
 
-Components' by their member's CA; the CAs' by the root (`identity/authority`), from where others take them over.
+The member CA renews its components' certificates. The root renews the CAs (`identity/authority`), and other homes take
+those certificates over.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from collective.identity.keys import (
 )
 
 RENEWAL_CONTEXT = b"collective renew 1\0"
-RENEWED_SECONDS = LEAF_SECONDS / 3  # left of a certificate's time: a month, in which something can be mended
-# certificates that are no component's; the dates of `signing` do not count
+RENEWED_SECONDS = LEAF_SECONDS / 3  # validity left at renewal: a month in which to fix problems
+# certificates of no component; the dates of `signing` are not checked
 AUTHORITIES = ("member-ca", "root-ca", "root-ca-current", "signing")
 
 
 def is_due(certificate: x509.Certificate, now: float) -> bool:
-    """Whether a component's certificate has a month left at `now` (since 1970), or has not begun: it was made while the
-    clock was ahead."""
+    """Whether a component's certificate has a month or less left at `now` (since 1970), or is not valid yet because the
+    clock was ahead at issue."""
     return not valid_from(certificate) <= now < valid_until(certificate) - RENEWED_SECONDS
 
 
@@ -41,8 +42,8 @@ def can_renew(directory: Path) -> bool:
 
 
 def next_certificate(directory: Path, certificate: x509.Certificate, now: float) -> x509.Certificate | None:
-    """The next certificate for the holder of one, by the member CA in `directory`; None while it is not due, or would
-    end with the CA as this one does. Raises: Refused, Misconfigured."""
+    """A renewed certificate, issued by the member CA in `directory`. None if renewal is not due, or would gain less
+    than a day because the CA expires. Raises: Refused, Misconfigured."""
     if not is_due(certificate, now):
         return None
     renewed = _renew(directory, certificate, now)
@@ -59,12 +60,12 @@ def _renew(directory: Path, certificate: x509.Certificate, now: float) -> x509.C
 
 
 def sign_renewal(certificate_der: bytes, key: EllipticCurvePrivateKey) -> bytes:
-    """Proves, without TLS, that a machine has the key of a certificate that does not count."""
+    """Proves, without TLS, that a machine has the key of a certificate that is outside its validity."""
     return key.sign(RENEWAL_CONTEXT + certificate_der, ECDSA(SHA256()))
 
 
 def renew_ended(directory: Path, certificate_der: bytes, signature: bytes, now: float) -> x509.Certificate:
-    """The next certificate of a machine whose own does not count, however long it was off. Raises: Refused."""
+    """Renew a machine's certificate that is outside its validity, however long ago it expired. Raises: Refused."""
     try:
         certificate = x509.load_der_x509_certificate(certificate_der)
         certificate.verify_directly_issued_by(member_authority(directory).certificate)
@@ -113,8 +114,8 @@ def renew_authorities(directory: Path, now: float) -> list[str]:
 def take_authorities(directory: Path, root_der: bytes, member_ca_der: bytes) -> list[str]:
     """Keep newer certificates of the federation's root and of this member's CA, b"" for none; which were kept.
 
-    Whoever sent them: they count when the root's key, which is known here, has signed them for the names and keys that
-    they had. Raises: Refused, Misconfigured.
+    The sender does not matter: a certificate is accepted if the known root key signed it for the same name and key as
+    before. Raises: Refused, Misconfigured.
     """
     root = load_trust_anchor(directory)
     taken = []

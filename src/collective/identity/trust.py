@@ -2,8 +2,8 @@
 
 Chains are checked by OpenSSL (signatures, times, name constraints), then by the federation's own rules: leaf and CA
 have the same member domain, that member is not removed, the component is of a kind that was asked for, nothing was
-revoked. Of a member in the member list a CA that is only presented counts when it is for the key that the member list
-has: it was signed again, which has not arrived here yet. Verdicts are cached until they could change.
+revoked. For a listed member, a presented CA certificate is accepted only if it has the listed key: it is then a renewal
+that has not arrived here yet. Verdicts are cached until they could change.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SPEAKING_KINDS = frozenset({ComponentKind.COORDINATOR, ComponentKind.NODE, Compo
 MAX_INTERMEDIATES = 8  # one is needed; a chain search over many is an attack
 CACHE_ENTRIES = 4096  # ten members' components many times over; bounded against a flood of fresh leaves
 
-_Verdict = tuple[PeerIdentity, float, float]  # who holds a leaf, and from when until when its chain is valid
+_Verdict = tuple[PeerIdentity, float, float]  # a leaf's identity, and the start and end of its chain's validity
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class _Policy:
 
 
 class TrustStore:
-    """The root, the members' CAs and the verdicts. Every change drops the cache and tells the subscribers.
+    """The root, the members' CAs and the verdicts. Every change drops the cache and calls the subscribers.
 
     A member has one CA. Safe to use from several threads: a change replaces the whole policy.
     """
@@ -111,8 +111,8 @@ class TrustStore:
         self._change(limited_to=frozenset(domains))
 
     def set_untrusted(self, domains: Iterable[str], revoked_keys: Iterable[tuple[str, bytes]]) -> None:
-        """For a node, which does not know the members: whom its coordinator refuses now, and which machines of the
-        others (`key_hash`)."""
+        """For a node, which has no member list: set the members that its coordinator refuses, and the revoked machine
+        keys (`key_hash`)."""
         self._change(untrusted=frozenset(domains), revoked_keys=frozenset(revoked_keys))
 
     def set_revoked_keys(self, keys: Iterable[tuple[str, bytes]]) -> None:
@@ -144,7 +144,7 @@ class TrustStore:
     # ------------------------------------------------------------ verdicts
 
     def check_may_call(self, domain: str) -> None:
-        """Raises: Refused, for a member that is not even dialled."""
+        """Check a member before it is dialled. Raises: Refused if it is removed or not trusted."""
         if self._policy.is_removed(domain):
             raise Refused(f"{domain} was removed from the federation")
         if not self.is_trusted(domain):
@@ -163,7 +163,7 @@ class TrustStore:
         now: float,
         kinds: frozenset[ComponentKind] = SPEAKING_KINDS,
     ) -> PeerIdentity:
-        """Who holds this leaf, if it is trusted. `now` in seconds since 1970. Raises: Refused with the reason."""
+        """The identity of a trusted leaf. `now` in seconds since 1970. Raises: Refused with the reason."""
         policy, key = self._policy, fingerprint(leaf)
         verdict = policy.verdicts.get(key)
         if verdict is None or not verdict[1] <= now < verdict[2]:

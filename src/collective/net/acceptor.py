@@ -1,10 +1,10 @@
-"""Accepts connections at a port, and keeps those in bounds that have not shown yet whose they are.
+"""Accepts connections at a port, and limits those that are not authenticated yet.
 
     accepted --first byte--> greeting (TLS, certificate) --> the caller is known, and limits of its own count
 
-Anybody can open connections and say nothing. Nothing is set up for one before its first byte, and greetings end after a
-few seconds. Where there are too many the oldest makes room, of the network that has most: an honest caller needs a
-fraction of a second, so that it gets in beside thousands of silent ones, also from its own address.
+Anybody can open connections and send nothing. So nothing is allocated before the first byte, and handshakes time out
+after a few seconds. At the limit, the oldest handshake of the network with the most is closed. An honest caller needs a
+fraction of a second, so it gets in beside thousands of silent ones, even from its own address.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collective.net.endpoints import numeric_address
 from collective.net.listeners import accept_from, open_listeners, until_readable
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
-GREETINGS_OF_ONE_NETWORK = 128  # ten homes behind one address that all begin anew have fewer
+GREETINGS_OF_ONE_NETWORK = 128  # enough for ten homes behind one address that all restart
 
 Greet = Callable[[socket.socket, str], Awaitable[None]]
 """(connection whose first byte is here, address that it comes from): returns when the caller is known.
@@ -106,7 +106,7 @@ class Acceptor:
                     arrived.close()
                     return
                 await self._greet(arrived, address)
-        except ConnectionError:  # as a caller does that has reached this home at another address meanwhile
+        except ConnectionError:  # normal for a caller that has reached this home at another address
             arrived.close()
             self._events.info("lane.hung_up", address=address)
         except (CollectiveError, OSError) as error:
@@ -119,7 +119,7 @@ class Acceptor:
 
 
 def network_of(address: str) -> str:
-    """Whom an address belongs to: of IPv6 the /64, which one household has to itself."""
+    """The network by which connections are counted: an IPv4 address, or the /64 that one IPv6 household has."""
     if (parsed := numeric_address(address.partition("%")[0])) is None:
         return address
     if isinstance(parsed, ipaddress.IPv4Address):

@@ -1,7 +1,7 @@
-"""Memory for requests of other members that are here and not answered yet: each has room of its own, all share more.
+"""Memory quota for other members' unanswered requests: a reserve for each member, and a shared pool.
 
-A connection asks for it when it knows how long a request is, before any of it is kept. Whoever takes much waits, or is
-cut, alone: up to `own_bytes` a member always gets, whatever the others take.
+A connection asks for memory as soon as it knows a request's length, before it buffers any of it. Only the member that
+exceeds its quota waits or is disconnected: each member always gets `own_bytes`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class RequestMemory:
         self._member_bytes = member_bytes
         self._shared_bytes = shared_bytes
         self._taken: Counter[str] = Counter()
-        self.waiting: dict[ConnectionShare, tuple[int, Callable[[], None]]] = {}  # for how much, and whom to call
+        self.waiting: dict[ConnectionShare, tuple[int, Callable[[], None]]] = {}  # -> (size, callback)
 
     def share(self, member: str) -> ConnectionShare:
         """For one more connection of this member's."""
@@ -60,14 +60,14 @@ class ConnectionShare:
         return self in self._memory.waiting
 
     def try_take(self, size_bytes: int) -> bool:
-        """Take so much if there is room."""
+        """Take this much memory if the quota allows it."""
         if not self._memory.try_take(self._member, size_bytes):
             return False
         self._taken_bytes += size_bytes
         return True
 
     def take_later(self, size_bytes: int, taken: Callable[[], None]) -> None:
-        """Take so much as soon as there is room, then call back. One at a time."""
+        """Take this much memory as soon as the quota allows it, then call `taken`. One request may wait at a time."""
         self._memory.waiting[self] = size_bytes, taken
 
     def give_back(self, size_bytes: int) -> None:

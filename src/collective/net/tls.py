@@ -25,7 +25,7 @@ from collective.net.endpoints import join_host_port
 from collective.net.processor import lacks_aes
 
 SO_MAX_PACING_RATE = 47  # Linux; Python has no name for it
-MOST_RATE = (1 << 31) - 1  # that Python passes on
+MOST_RATE = (1 << 31) - 1  # the largest value that Python's setsockopt takes
 IDLE_SECONDS = 60  # a probe and its answer are 132 bytes
 PROBE_SECONDS = 5
 PROBES = 3
@@ -66,8 +66,8 @@ def _context(protocol: int, credentials: Credentials) -> ssl.SSLContext:
 
 
 class _QuickObject(ssl.SSLObject):
-    """What a connection calls for every record of 16 KiB, without a Python call in between. Asking OpenSSL what is left
-    of a record gives up the interpreter's lock, so it is asked only when something can be left (4 % of receiving).
+    """An SSLObject whose per-record methods skip Python's wrappers. Asking OpenSSL for pending bytes releases the GIL,
+    so that is done only when some can be left (it took 4 % of the time of receiving).
     """
 
     @classmethod

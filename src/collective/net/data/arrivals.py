@@ -45,7 +45,7 @@ class Arrivals:
             yield arrival
         finally:
             self._expected.pop(arrival.token, None)
-            if not arrival.opened.empty():  # it came when no call waited any more
+            if not arrival.opened.empty():  # it arrived after the caller gave up
                 arrival.opened.get_nowait().close()
 
     async def claim(self, arrived: socket.socket) -> bool:

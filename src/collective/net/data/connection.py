@@ -10,7 +10,7 @@ HELLO only a HELLO or an ERROR is accepted.
 While a long request arrives, its receiver sends keep-alives (CANCEL with id 0). A proxy or a forwarding home buffers
 megabytes, so TCP shows the sender no progress, and a ping waits behind the request.
 
-Both ends judge the other's certificate again whenever the trust store changes, and periodically because it expires.
+Both ends verify the other's certificate again whenever the trust store changes, and periodically because it expires.
 Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 MiB at 1 Gbit/s.
 """
 
@@ -51,15 +51,15 @@ from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_p
 from collective.wire import lane_pb2
 
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
-GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
+GOODBYE_SECONDS = 1.0  # for a peer to read why it is disconnected
 
 
 @dataclass(frozen=True)
 class ConnectionContext:
     """What a connection is given by the `Dialer` or `DataServer` that makes it.
 
-    `memory`: for answers. `admit` lets in a peer whose certificate is trusted, and says what its requests may take
-    (None: all that the window allows), or raises. `ended` is called once for each connection that came about.
+    `memory`: buffers for replies. `admit` accepts a peer whose certificate is trusted and returns its share of request
+    memory (None: only the window limits it), or raises. `ended` is called once for each established connection.
     """
 
     trust: TrustStore
@@ -73,7 +73,7 @@ class ConnectionContext:
 
 
 class DataConnection(asyncio.BufferedProtocol):
-    """Greets, judges the peer and ends; in between it passes frames to and from its two halves.
+    """Does the handshake, verifies the peer and closes; in between it passes frames to and from its two halves.
 
     transport --> FrameReader --replies---> OutgoingCalls ---requests--> SendQueue --> transport
                               --requests--> IncomingCalls ---replies--->
@@ -139,12 +139,12 @@ class DataConnection(asyncio.BufferedProtocol):
 
     @property
     def received_bytes(self) -> int:
-        """So far, also those that TCP and TLS have not passed on yet."""
+        """Bytes received so far, including those that TCP and TLS have not passed on yet."""
         return self._silence.current(self._reader.body_bytes).arrived_bytes
 
     @property
     def sent_bytes(self) -> int:
-        """That the other end of TCP has acknowledged; after a failure, as many as when last asked."""
+        """Bytes that TCP has had acknowledged; after a failure, the last value that was read."""
         self._sent_bytes = max(self._sent_bytes, report_of(self._silence.socket).taken_bytes)
         return self._sent_bytes
 
@@ -155,7 +155,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     @property
     def quiet_seconds(self) -> float:
-        """Since it was opened, or more arrived than answers to pings."""
+        """Seconds since the connection opened, or since it last received more than answers to pings."""
         return self._loop.time() - self._silence.current(self._reader.body_bytes).flowed_at
 
     @property
@@ -241,8 +241,8 @@ class DataConnection(asyncio.BufferedProtocol):
     async def greeted(self) -> None:
         """Wait for the other side's HELLO. Raises: Refused, Unreachable.
 
-        The first releases do not list there what they answer. What they say to a ping tells which of them it is; it is
-        sent with our own HELLO, so that its answer comes with theirs.
+        The first releases list no methods in their HELLO; their answer to a ping shows which release they are. The ping
+        is sent with our HELLO, so it costs no extra round trip.
         """
         if self._reason is None:
             self._outgoing.ping()
@@ -319,7 +319,7 @@ class DataConnection(asyncio.BufferedProtocol):
         was_open = self._reason is None and self._hello.is_set()
         self.was_closed_by_peer = was_open and (exc is None or isinstance(exc, ConnectionError))
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
-        self._transport = None  # with what TLS reads into: 256 KiB
+        self._transport = None  # frees the TLS read buffer of 256 KiB
         self._reader.release()
         self._queue.detach()
         self._incoming.close()

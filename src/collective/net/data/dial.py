@@ -28,7 +28,7 @@ CONNECT_SECONDS = 5.0  # once TCP has connected, the round trips are added: a fu
 # For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
 # else is tried, which have to work on a link so full that a round trip takes two seconds.
 PATIENT_SECONDS = 9.0
-THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no link there that could be cut
+THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # loopback: no link can fail, so silence is not watched
 LIMITS = replace(DEFAULT_LIMITS, idle_seconds=math.inf)  # it is for the server to close what is idle
 CONTEXTS_KEPT = 4  # a process dials as one component, and with another certificate after a renewal
 

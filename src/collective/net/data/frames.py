@@ -87,8 +87,8 @@ class FrameReader:
     """Bytes in by `get_buffer` and `buffer_updated`, frames out to the receiver, in order.
 
     Starts in greeting mode (small heads, no bodies); `end_greeting` lifts that to the connection's limits. After an
-    exception the reader must not be used again. Its memory is there from the first bytes until `release`: what refers to
-    a connection that has ended, or never came about, refers to little.
+    exception the reader must not be used again. Its buffer exists only from the first read until `release`, so
+    references to closed connections keep little memory.
     """
 
     def __init__(self, receiver: FrameReceiver) -> None:

@@ -131,8 +131,9 @@ async def ask_first_as_guest(
     read: Callable[[bytes], Answer],
     elsewhere: tuple[type[CollectiveError], ...],
 ) -> Answer:
-    """What `read` makes of the answer at the place that connects first. Only when that one or `read` has failed with an
-    error of the kinds `elsewhere` is another one asked.
+    """Ask the place that connects first, and return `read` of its answer. Another place is asked only after an error of
+    the kinds in `elsewhere`. Raises: the error of the last place asked; if none connected, why the first is
+    unreachable.
 
     Raises: what the last one that was asked failed with; when none could be, why the first cannot be reached.
     """

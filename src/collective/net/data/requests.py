@@ -3,9 +3,9 @@
 waiting for the window --slot--> asked --answer--> over
                                    +--timeout, cancellation--> given up --answer (discarded)--> over
 
-Frames travel one after the other, so on a thin line one may wait for longer than any timeout. A call outlasts its
-timeout while bodies keep arriving at either end, until a call is answered that began after the timeout: then it was
-not the line.
+Frames are sent one after the other, so on a slow link a frame may wait longer than any timeout. A call's timeout is
+therefore extended while bodies keep arriving at either end. The extension ends when a call that began after the
+deadline is answered, which shows that the link is not the cause.
 
 A *short call* has no task, timer or memory of its own: its answer, of SHORT_ANSWER_BYTES at most, is taken in the step
 in which it arrives, and its owner handles the timeout.
@@ -33,10 +33,10 @@ from collective.net.data.send_queue import OutgoingFrame, SendQueue, as_views
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
-LEAST_BYTES_PER_SECOND = 8 * KIB  # that extend a timeout: 1 Mbit/s, shared by fifteen connections
+LEAST_BYTES_PER_SECOND = 8 * KIB  # least rate that extends a timeout: 1 Mbit/s shared by 15 connections
 MOST_EXTRA_SECONDS = 600.0  # the 16 MiB of answers that a server queues, at a quarter of a megabit per second
 TLS_RECORD_BYTES = 16 * KIB
-RECHECK_SECONDS = 0.25  # at a call that outlasts its timeout
+RECHECK_SECONDS = 0.25  # between checks of a call whose timeout is extended
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class Call:
             receiver.failed(error)
 
     def release(self) -> Receiver | None:
-        """Stop writing to the caller's memory, and discard the rest of the reply. Returns who still waited."""
+        """Stop writing to the caller's memory, and discard the rest of the reply. Returns the receiver, if any."""
         receiver, self.receiver, self.into = self.receiver, None, None
         if self.destination is not None:
             self.destination.view = None
@@ -116,9 +116,9 @@ class OutgoingCalls:
         self._acknowledged_bytes = 0
         self.confirmed_at = -math.inf  # when a keep-alive or TCP last confirmed bytes of a request
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
-        """Whether the other side does; set with its first answer to one, or when the connection ends."""
+        """Whether the peer knows the ping method; set by its first answer to a ping, or when the connection ends."""
         self.last_was_short = False
-        """Of the calls: what comes next is most likely a small answer."""
+        """Whether the last call was a short one, so that the next answer is probably small."""
 
     @property
     def is_idle(self) -> bool:
@@ -126,7 +126,7 @@ class OutgoingCalls:
 
     @property
     def has_long_request(self) -> bool:
-        """Whether one of several TLS records waits for its answer."""
+        """Whether a request larger than one TLS record waits for its answer."""
         return any(call.size_bytes > TLS_RECORD_BYTES for call in self._pending.values())
 
     async def call(
@@ -227,7 +227,7 @@ class OutgoingCalls:
             self._queue.send(FrameKind.REQUEST, PING_CONNECTION, self._ping_id, b"", [])
 
     def let_leave(self) -> None:
-        """The connection is silent: end the calls that do not stay."""
+        """The connection is silent: fail the calls made with `stays=False`, which can be retried elsewhere."""
         for call in [call for call in self._pending.values() if not call.stays]:
             call.fail(Unreachable(f"nothing comes from {self._who()}"))
 
@@ -263,7 +263,7 @@ class OutgoingCalls:
         call = self._pending.pop(header.call_id, None) or self._given_up.pop(header.call_id, None)
         if call is None:
             raise Corrupt("an answer to nothing that was asked")
-        if call.frame is not None and call.frame.views:  # answered unread: the caller will use its memory again
+        if call.frame is not None and call.frame.views:  # answered before it was sent whole: free the caller's memory
             self._queue.give_up(call.frame)
         self._window.leave(call.size_bytes)
         if header.kind == FrameKind.ERROR:

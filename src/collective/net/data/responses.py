@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collective.net.data.connection import DataConnection
 
 KEEP_ALIVE_SECONDS = 0.25  # while a request arrives: half the time after which its sender pings
-REPLY_BACKLOG_BYTES = 16 * MIB  # while more waits to be sent, nothing more takes memory: a slow reader waits alone
+REPLY_BACKLOG_BYTES = 16 * MIB  # above this backlog no handler starts or gets memory: backpressure
 ERROR_TEXT_CHARACTERS = 4096
 FRONT_BYTES = 256  # before the body of an answer given at once: the frame's header and a small head
 
@@ -48,8 +48,8 @@ FRONT_BYTES = 256  # before the body of an answer given at once: the frame's hea
 class DataCaller:
     """The caller, what handlers remember of this connection, and the connection itself, to ask back.
 
-    `memory`: a handler awaits so many bytes for a large answer, once, and answers with them or a part of them; they
-    begin at a page's edge, hold what they last held, and are used again when the answer is written.
+    `memory`: a handler may await one buffer of this size for a large answer, and answers with it or a part of it. The
+    buffer is page-aligned, not cleared, and reused once the answer is written.
     """
 
     peer: PeerIdentity
@@ -63,14 +63,14 @@ class DataCaller:
 DataHandler = Callable[[DataCaller, bytes, memoryview], Awaitable[tuple[bytes, Sequence[Buffer]]]]
 
 
-ShortReply = tuple[bytes, int]  # the head, and how much of the room is the body
+ShortReply = tuple[bytes, int]  # the head, and the size of the body in the buffer
 QuickReply = ShortReply | Callable[[], ShortReply] | None
 
 
 @dataclass(frozen=True)
 class QuickHandler:
-    """A handler with a short way. `at_once` gets (caller, head, body, room for SHORT_ANSWER_BYTES), never waits, and
-    returns the answer, or a function that makes it in a thread; None leaves the call to `otherwise`."""
+    """A handler with a fast path. `at_once` gets (caller, head, body, a buffer of SHORT_ANSWER_BYTES) and never blocks.
+    It returns the answer, a function that makes the answer in a thread, or None to leave the call to `otherwise`."""
 
     at_once: Callable[[DataCaller, bytes, memoryview, memoryview], QuickReply]
     otherwise: DataHandler
@@ -106,9 +106,9 @@ class IncomingCalls:
         self._backlog_fell = asyncio.Event()
         self._closed = False
         self.share: ConnectionShare | None = None
-        """What the bodies of requests were taken from; they are given back with the answers. None: the peer is of the
-        own member, or was called from here."""
-        self._is_granted = False  # memory of the share, for the body that waits
+        """The memory quota for request bodies, returned with each answer. None: the peer belongs to this member, or
+        this side dialled."""
+        self._is_granted = False  # the share has granted memory for the body that waits
         self._keep_alive_at = math.inf  # finite while the body of a request arrives
         self._waiting_timer: asyncio.TimerHandle | None = None
 
@@ -122,7 +122,7 @@ class IncomingCalls:
         return sorted([PING_CONNECTION, *self._handlers])
 
     def body_destination(self, header: FrameHeader, granted: Callable[[], None], now: float) -> Destination | None:
-        """Admit a request with a body. None: the share has no room; ask again when `granted` is called."""
+        """Admit a request with a body. None: the share is used up; ask again when `granted` is called."""
         self._keep_alive_at = now + KEEP_ALIVE_SECONDS
         if self.share is not None and not self._is_granted and not self.share.try_take(header.body_bytes):
             self.share.take_later(header.body_bytes, partial(self._grant, granted))
@@ -183,7 +183,7 @@ class IncomingCalls:
         self._tasks.add(task)
         task.add_done_callback(partial(self._handler_ended, request.header))
 
-    # Methods, not functions that refer to each other: those would keep each buffer until the garbage collector comes.
+    # Methods, not closures: a reference cycle would keep each buffer until the garbage collector runs.
 
     def _serve_at_once(self, request: _Request, buffer: mmap.mmap, made: Callable[[], QuickReply]) -> None:
         try:
@@ -209,7 +209,7 @@ class IncomingCalls:
         if not self._closed:
             self._serve_at_once(request, buffer, done.result)
         else:
-            done.exception()  # looked at, or asyncio reports it as forgotten
+            done.exception()  # else asyncio logs it as never retrieved
 
     def _reply_whole(self, header: FrameHeader, buffer: mmap.mmap, reply_head: bytes, size: int) -> None:
         """Send an answer whose body stands in the buffer, with the frame's front right before it."""
@@ -305,8 +305,8 @@ class IncomingCalls:
         views: list[memoryview],
         buffer: mmap.mmap | None = None,
     ) -> None:
-        """`buffer`: memory of the answer that is free once it is written. (That of a handler that failed may still be
-        written to by a thread of its.)"""
+        """`buffer` returns to the pool once the answer is written. A failed handler's buffer is not passed here, since
+        one of its threads may still write to it."""
         if not self._closed:
             self._queue.send(kind, header.method, header.call_id, head, views, lambda: self._finish(header, buffer))
 

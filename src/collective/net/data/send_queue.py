@@ -84,7 +84,7 @@ class SendQueue:
         self._write(frame)
 
     def stalled_seconds(self, now: float) -> float:
-        """For how long frames have waited and nothing was written; as exact as it is asked often."""
+        """For how long frames have waited and nothing was written; its precision is the interval between calls."""
         if self._has_moved or not self.backlog_bytes:
             self._has_moved, self._moved_at = False, now
         return now - self._moved_at

@@ -27,11 +27,11 @@ from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.request_memory import ConnectionShare, RequestMemory
 from collective.net.tls import keep_socket_alive, server_context
 
-GRPC = "h2"  # in the ALPN of TLS: who calls by HTTP/2 names it, and who opens a data connection names nothing
+GRPC = "h2"  # ALPN protocol: gRPC clients name it, data connections name none
 
 
 class DataServer:
-    """Listens, judges who calls by certificate, and answers with the handlers."""
+    """Listens, authenticates callers by certificate, and answers with the handlers."""
 
     def __init__(
         self,
@@ -46,8 +46,8 @@ class DataServer:
         calls: Callable[[asyncio.Transport, str], Awaitable[None]] | None = None,
         arrivals: Arrivals | None = None,
     ) -> None:
-        """`guests` answers those who show no certificate; None: they are refused. `calls` takes connections for gRPC,
-        and where they come from. `arrivals`: connections that this home asked others to open."""
+        """`guests` answers callers without a certificate; None refuses them. `calls` takes over gRPC connections, with
+        their source address. `arrivals`: connections that this home asked others to open."""
         self._calls = calls
         self._arrivals = arrivals
         self._credentials = credentials
@@ -83,7 +83,7 @@ class DataServer:
             await connection.ended()
 
     async def _greet(self, arrived: socket.socket, address: str) -> None:
-        """A connection that a request here has asked for, or the handshake with a caller."""
+        """Hand a requested connection to the request that expects it; with any other, do the TLS handshake."""
         keep_socket_alive(arrived)
         if self._arrivals is not None and await self._arrivals.claim(arrived):
             return

@@ -31,7 +31,7 @@ SILENT_SECONDS = 1.0
 LOST_SECONDS = 3.0
 LOST_ROUND_TRIPS = 4  # a packet that is lost twice is sent again after one and three, and then answered
 MOST_ROUND_TRIP_SECONDS = 5.0  # full buffers of 2 s at both ends, over a satellite
-LOOK_SECONDS = 0.25  # while it is silent: it may speak again
+LOOK_SECONDS = 0.25  # between checks of a silent connection, which may recover
 TICK_SECONDS = 0.02  # the kernel's times are no more exact
 FLOWING_BYTES = 4096  # more than the answers to pings, which a node with a hung disk still sends
 PACKET_BYTES = 1400
@@ -54,10 +54,10 @@ class Step(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TcpReport:
-    """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far, the
-    last of them `taken_seconds` ago or earlier. `quiet_seconds`: since the last packet with data arrived in order.
-    `received_bytes`: in order, so far. `early_packets`: that arrived behind a lost one, so far.
-    `taken_packets`: of ours so far, also behind a lost one. `variation_seconds`: of the round trip."""
+    """From TCP_INFO. `under_way`: some of our bytes are unsent or unacknowledged. `taken_bytes`: acknowledged so far;
+    `taken_seconds`: since the last acknowledgement. `quiet_seconds`: since data last arrived in order.
+    `received_bytes`: received in order. `early_packets`: received out of order. `taken_packets`: our packets delivered,
+    also out of order. `variation_seconds`: of the round-trip time."""
 
     under_way: bool = False
     taken_bytes: int = 0
@@ -71,7 +71,7 @@ class TcpReport:
 
     @property
     def longest_round_trip_seconds(self) -> float:
-        """That is to be expected. Source: RFC 6298, section 2."""
+        """The longest round trip to expect. Source: RFC 6298, section 2."""
         return min((self.round_trip_seconds or 0.0) + 4 * self.variation_seconds, MOST_ROUND_TRIP_SECONDS)
 
 
@@ -193,7 +193,7 @@ class SilenceWatch:
         return self._silence.is_silent
 
     def current(self, body_bytes: int) -> Silence:
-        """The state, with all counted that has arrived by now."""
+        """The state, updated with everything that has arrived by now."""
         self._silence.note(self._loop.time(), self._received_at(), report_of(self.socket), body_bytes)
         return self._silence
 

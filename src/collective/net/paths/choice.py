@@ -5,7 +5,7 @@
     earlier in the order, rest over, data flow: tried --answers twice, 15 s apart--> takes its place
 
 The order decides, not the latency: a home's own network before the internet, that before a VPN, and last what needs a
-third home. A path that rests is still dialled, after the others.
+third home. A path in back-off is still dialled, after the others.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STEADY_SECONDS = 60.0  # a path that falls silent twice in this time has failed
 SAME_SILENCE_SECONDS = 3.0
 SPREAD = 0.1  # of a wait, at random: the homes that lost one line do not all try it at the same moment
 SMOOTHING = 0.2  # share of the newest latency; as RFC 6298 has it for round trips, a little quicker
-MAX_PATHS = 32  # kept in mind for one component; those reported may change for ever
+MAX_PATHS = 32  # remembered for one component; the reported paths may change without end
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class PathRules:
 
 @dataclass(frozen=True, slots=True)
 class PathView:
-    """One path for people and metrics. `latency_seconds`: None until it answered; `rests_seconds`: after a failure;
+    """One path for people and metrics. `latency_seconds`: None until it answered; `rests_seconds`: back-off left;
     `answers`: whether it did the last time, None before the first."""
 
     path: Path
@@ -95,8 +95,8 @@ class PathChoice:
         return next((path for path in self._paths if path.place == self._used), None)
 
     def order(self, paths: Iterable[Path], now: float, blocked: Container[str] = ()) -> list[Path]:
-        """The paths to dial, the best first: that in use, others that are not known to fail, those that rest.
-        None is of a `blocked` kind."""
+        """The paths to dial, best first: the one in use, then the others, those in back-off last. Paths of a `blocked`
+        kind are left out."""
         ranked = self._set_paths(paths, blocked)
         if self._is_away():
             return ranked
@@ -139,7 +139,7 @@ class PathChoice:
         failure."""
         record = self._record(place)
         before, record.faltered_at = record.faltered_at, now
-        if now - before < SAME_SILENCE_SECONDS:  # several connections tell of one
+        if now - before < SAME_SILENCE_SECONDS:  # several connections report the same silence
             record.faltered_at = before
         elif now - before < STEADY_SECONDS:
             self.failed(place, now)

@@ -53,8 +53,8 @@ class PathTable:
         return self._by_peer.get(address) or self.to(parse_address(address))
 
     def is_last_resort(self, peer: FederatedAddress) -> bool:
-        """Whether nothing else is tried when no data connection to the component opens. A node has its coordinator to
-        stand in, and a coordinator of an earlier release gRPC."""
+        """Whether nothing else is tried when no data connection to the component opens. The fallback for a node is its
+        coordinator, and for a coordinator of an earlier release it is gRPC."""
         return peer.local_part == "coord" and self.is_current(peer.domain)
 
     def kinds_of(self, domain: str) -> Mapping[str, tuple[str, int]]:
@@ -67,7 +67,7 @@ class PathTable:
         return kinds
 
     def lost(self, domain: str) -> None:
-        """Tell all who want to know that a connection to this member is gone."""
+        """Call the `on_lost` callbacks: a connection to this member is gone."""
         for callback in self.on_lost:
             callback(domain)
 
@@ -120,7 +120,8 @@ class PeerPaths:
         return None if path is None else path.place
 
     def tried(self, place: str, latency_seconds: float | None) -> bool:
-        """The result of that, None: no answer. True when the place is the one in use from now on."""
+        """Record the result of trying a `due` place; None: no answer. True when the place is the one in use from now
+        on."""
         return self.choice.tried(place, self._now(), latency_seconds)
 
     def is_indirect(self, place: str) -> bool:
@@ -139,7 +140,7 @@ class PeerPaths:
 
     @property
     def in_use(self) -> str:
-        """The place that carries now, "" when none is known to."""
+        """The place in use, "" when none is known to."""
         path = self.choice.in_use
         return "" if path is None else path.place
 

@@ -33,7 +33,7 @@ Answer = TypeVar("Answer")
 async def open_port(
     gateway: Gateway, internal_port: int, external_port: int, lifetime_seconds: int, nonce: bytes
 ) -> OpenedPort:
-    """Have the router lead a port of its own to ours; a lifetime of 0 ends that.
+    """Map an external port of the router to ours; a lifetime of 0 deletes the mapping.
 
     Raises: Unreachable (no answer), Refused, UnsupportedVersion, Corrupt.
     """

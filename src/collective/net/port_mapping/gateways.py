@@ -58,7 +58,7 @@ def default_gateways() -> list[Gateway]:
 
 
 def _own_address(router: str) -> str:
-    """Ours towards the router; of IPv6 the one with which this machine goes out into the world."""
+    """This machine's address towards the router; for IPv6, the source address that it uses on the internet."""
     if ":" not in router:
         return own_address_towards(router, 9) or ""
     found = own_address_towards("2000::1", 9)  # global unicast

@@ -47,7 +47,7 @@ class UnsupportedVersion(Refused):
 
 @dataclass(frozen=True, slots=True)
 class OpenedPort:
-    """What the router leads to this machine's `internal_port`, for `lifetime_seconds` (0: until it is withdrawn).
+    """A port mapping to this machine's `internal_port`, for `lifetime_seconds` (0: until it is withdrawn).
 
     `external_address` is what the router takes for its public address, "" when it does not say.
     """

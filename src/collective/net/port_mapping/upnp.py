@@ -115,7 +115,7 @@ def _open_all(service: WanService, own: str, ports: list[list[int]], lifetime: i
 
 
 def _open(service: WanService, own: str, internal: int, external: int, lifetime: int) -> tuple[int, int]:
-    """The external port, and for how long, 0 for good. One that leads to another machine or program is left to it."""
+    """Map a port: (external port, lifetime, 0 for permanent). Mappings of other machines or programs are left alone."""
     for _ in range(TRIES):
         if _mapping_of(service, external) in (None, (own, internal)):
             try:

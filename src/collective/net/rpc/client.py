@@ -87,8 +87,8 @@ class Channels:
                     yield reply
 
     async def first_place(self, peer: FederatedAddress, places: Sequence[str], timeout_seconds: float) -> str:
-        """Where the peer is connected, or connects first. When nobody answers, the first place: the call there says
-        why. Raises: Unreachable (no place, or none answers in time), Refused (removed)."""
+        """Where the peer is connected, or connects first. If all connections fail, the first place, so that the call
+        there reports why. Raises: Unreachable (no place, or none answers in time), Refused (removed)."""
         if not places:
             raise Unreachable(f"no address of {peer} is known")
         for place in places:

@@ -1,10 +1,10 @@
-"""Stands between other components and the gRPC library's server, and knows who calls before that server gets a byte.
+"""A proxy in front of the gRPC library's server that authenticates each caller before the server gets a byte.
 
     caller --TLS 1.3, ALPN h2--> DataServer --> gate --plain HTTP/2, a socket that has no name any more--> gRPC
 
-The library alone would give memory to whoever shows a certificate of the federation, also to a member who was removed,
-and wait for silent callers for two minutes. The gate counts connections by member, and follows the frames of HTTP/2 to
-see what requests hold that are not answered yet. It closes a connection that exceeds its member's limit. An
+The library alone would give memory to any caller with a certificate of the federation, also to a member who was
+removed, and wait for silent callers for two minutes. The gate counts connections by member, and follows the frames of
+HTTP/2 to count the memory of unanswered requests. It closes a connection that exceeds its member's limit. An
 untrusted peer may make small calls for a few seconds, so that it receives the reason for its refusal.
 """
 
@@ -109,10 +109,10 @@ class Gate:
         self._apply_trust(tunnel)
         await self._connect(name, tunnel.inner)
         tunnel.begin()
-        await tunnel.greeted.wait()  # who is not trusted stays among the greetings
+        await tunnel.greeted.wait()  # an untrusted caller keeps counting against the acceptor's limits
 
     async def _connect(self, name: str, inner: _End) -> None:
-        """Connect to the server under a name, which the library tells with each call."""
+        """Connect to the server under a name, which the library reports with each call."""
         inside = socket.socket(socket.AF_UNIX)
         try:
             inside.setblocking(False)
@@ -130,7 +130,7 @@ class Gate:
             raise
 
     def _apply_trust(self, tunnel: _Tunnel) -> None:
-        """Give the connection what its member may take, or only some seconds. Raises: Full."""
+        """Give a trusted connection its member's memory quota, and an untrusted one a few seconds. Raises: Full."""
         member = self._trusted_member(tunnel)
         if not member:
             tunnel.restrict()

@@ -4,9 +4,9 @@ A process with a channel or a server has five. They are woken when there is work
 seven times a second together, and a dozen times after each piece of work. The kernel may delay timeouts to handle
 several at once, by a thread's timer slack at most. A thread inherits its slack from the thread that starts it.
 
-Answers come as soon as without, but for one in thousands on a busy machine, when a thread sleeps because another one
-has a lock. gRPC's own deadlines and pauses may end later by the slack.
-Source: prctl(2), PR_SET_TIMERSLACK; gRPC's work_stealing_thread_pool.cc.
+Answers are not delayed, except one in thousands on a busy machine, when a thread sleeps while it waits for a lock.
+gRPC's own deadlines and pauses may end later by the slack. Source: prctl(2), PR_SET_TIMERSLACK; gRPC's
+work_stealing_thread_pool.cc.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import grpc
 
 SLACK_SECONDS = 0.01  # of a process that soon closes its channels: the measurement below may come so much later
 SERVER_SLACK_SECONDS = 1.0  # of one that has a server as long as it runs: three times a second instead of seven
-SERVERS_STOPPED = 4  # of 16 processes in which one was, one had not measured its clock
+SERVERS_STOPPED = 4  # with a single server, 1 of 16 processes had not measured its clock
 _SET_TIMER_SLACK, _GET_TIMER_SLACK = 29, 30
 
 

@@ -43,7 +43,7 @@ LARGE_REQUEST_BYTES = 48 * MIB
 LARGE_REQUESTS = frozenset(
     {"/collective.v1.Federation/CompleteCopy", "/collective.v1.Federation/Submit", "/collective.v1.Control/Commit"}
 )
-FIRST_VERSIONS = "1-1"  # of who says nothing
+FIRST_VERSIONS = "1-1"  # assumed for a caller that sends none
 
 
 def contract_methods() -> dict[str, MethodDescriptor]:
@@ -164,7 +164,7 @@ class RpcServer:
     def _caller(
         self, name: str, callers: CallerKind, context: grpc.aio.ServicerContext[Any, Any], *, local: bool
     ) -> Caller:
-        """Judge who calls. Raises: Refused with the reason."""
+        """Authenticate and authorise the caller. Raises: Refused with the reason."""
         said = {key: value for key, value in context.invocation_metadata() or () if key == VERSIONS_KEY}
         CONTROL.check_written(str(said.get(VERSIONS_KEY, FIRST_VERSIONS)))
         if local:
@@ -195,8 +195,8 @@ class RpcServer:
 async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveError, *, outside: bool) -> None:
     """The error's kind, message and hint, for the caller to raise again; `outside`: another member.
 
-    The library keeps an aborted call in a circle with the frames of its traceback until the garbage collector finds it,
-    which may be hundreds of calls later. So none of them may hold the request, which has up to 48 MiB.
+    The library keeps an aborted call in a reference cycle with the frames of its traceback until the garbage collector
+    finds it, which may be hundreds of calls later. So none of them may hold the request, which has up to 48 MiB.
     """
     raised: BaseException | None = error
     while raised is not None:
