@@ -96,7 +96,7 @@ class EnrolmentService:
         leaf = renew_ended(
             self.home.identity_directory, request.certificate, request.signature, self.catalog.clock.wall()
         )
-        if (self.catalog.own_domain, certified_key_hash(leaf)) in self.catalog.reader.revoked_keys():
+        if self._is_revoked(leaf):
             raise Refused("this machine was revoked", "enrol it anew: collective enroll token")
         self.home.observer.info("certificate.renewed", component=str(read_identity(leaf).address))
         return self._enrolment(leaf, authority)
@@ -117,6 +117,9 @@ class EnrolmentService:
         if name in taken | {node.address.partition("@")[0] for node in reader.own_member_record().nodes}:
             hint = f"choose another name, or end that one: collective enroll revoke {name}"
             raise Conflict(f"{name} is a machine of this home already", hint)
+
+    def _is_revoked(self, certificate: x509.Certificate) -> bool:
+        return (self.catalog.own_domain, certified_key_hash(certificate)) in self.catalog.reader.revoked_keys()
 
     def _authority(self) -> MemberAuthority:
         """Raises: Misconfigured where the member CA's key was put away."""

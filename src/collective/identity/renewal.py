@@ -126,8 +126,7 @@ def take_authorities(directory: Path, root_der: bytes, member_ca_der: bytes) -> 
         if not der:
             continue
         offered = read_successor(known, der, root)
-        # newer: it ends later, or at the same time and begins earlier
-        if (valid_until(offered), -valid_from(offered)) > (valid_until(known), -valid_from(known)):
+        if _is_newer(offered, known):
             save_certificate(directory / file, offered)
             taken.append(name)
     return taken
@@ -142,6 +141,13 @@ def read_successor(known: x509.Certificate, der: bytes, root: x509.Certificate) 
     if offered.public_key() != known.public_key() or offered.subject != known.subject:
         raise Refused("a renewed certificate in the answer is for another key or name")
     return offered
+
+
+def _is_newer(one: x509.Certificate, other: x509.Certificate) -> bool:
+    """Of two for one key: it lasts longer, or as long and begins earlier."""
+    if one.not_valid_after_utc != other.not_valid_after_utc:
+        return one.not_valid_after_utc > other.not_valid_after_utc
+    return one.not_valid_before_utc < other.not_valid_before_utc
 
 
 def member_authority(directory: Path) -> MemberAuthority:
