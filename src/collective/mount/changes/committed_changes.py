@@ -8,22 +8,13 @@ later records may build on it: after a crash the next mount shows it and sends i
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
 
 from collective.catalog.models import DataStore
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import CollectiveError
 from collective.mount.journal.journal import Journal
 from collective.wire import feed_pb2
 
 LONGEST_SECONDS = 60.0  # then the database decides: another member may have undone the change, or the right to see it
-
-
-@dataclass(frozen=True)
-class _Shown:
-    id: feed_pb2.OperationId
-    until: float  # monotonic seconds
 
 
 class CommittedChanges:
@@ -40,33 +31,31 @@ class CommittedChanges:
         self._journal = journal
         self.has_change = has_change
         self._now = now
-        self._shown: dict[int, _Shown] = {}
+        self._shown: dict[int, tuple[feed_pb2.OperationId, float]] = {}  # by seq, each with its monotonic deadline
 
     def show(self, store: DataStore, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
         """Show a change from now on, unless the database does."""
         if self.has_change(operation.id):
             self.refresh()  # what is shown of earlier changes of that name would hide it
             return
-        number = self._journal.hold_committed(store.feed_id, operation, of_directory=of_directory)
-        with suppress(CollectiveError):  # the change is committed, so the program must get no error
-            self._journal.write_held()
-        self._overlay.apply_promised(number, store, operation, operation.time_nanoseconds)
-        self._shown[number] = _Shown(operation.id, self._now() + LONGEST_SECONDS)
+        seq = self._journal.hold_committed(store.feed_id, operation, of_directory=of_directory)
+        self._journal.try_write_held()  # the change is committed, so the program must get no error
+        self._overlay.apply_promised(seq, store, operation, operation.time_nanoseconds)
+        self._shown[seq] = operation.id, self._now() + LONGEST_SECONDS
 
     def refresh(self) -> None:
         """The database changed: leave to it what it shows."""
         now = self._now()
-        if over := [number for number, one in self._shown.items() if one.until < now or self.has_change(one.id)]:
-            self._settle(over)
+        if ended := [seq for seq, (change, until) in self._shown.items() if until < now or self.has_change(change)]:
+            self._settle(ended)
 
     def close(self) -> None:
         """At an unmount, once everything that builds on them is sent: they must not count as unsent."""
         self._settle(list(self._shown))
 
-    def _settle(self, numbers: list[int]) -> None:
-        self._overlay.settle(numbers)
-        for number in numbers:
-            del self._shown[number]
-        self._journal.settle(numbers)
-        with suppress(CollectiveError):  # the disk: the next sync tries again
-            self._journal.write_held()
+    def _settle(self, seqs: list[int]) -> None:
+        self._overlay.settle(seqs)
+        for seq in seqs:
+            del self._shown[seq]
+        self._journal.settle(seqs)
+        self._journal.try_write_held()

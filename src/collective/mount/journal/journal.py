@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -190,6 +191,11 @@ class Journal:
         if self._held or self._held_rewrites or self._unrecorded:
             self._write()
 
+    def try_write_held(self) -> None:
+        """As `write_held`, but a disk error is not raised: the next sync tries again."""
+        with suppress(CollectiveError):
+            self.write_held()
+
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
         ignored."""
@@ -199,9 +205,7 @@ class Journal:
     def disown(self, seqs: Iterable[int]) -> None:
         """These records end with this process: readable until they are settled, never recovered once the next is
         written."""
-        gone = [seq for seq in seqs if seq in self._live]
-        self._live.disown(gone)
-        self._unrecorded.extend(gone)
+        self._unrecorded += self._live.disown(seqs)
 
     # ------------------------------------------------------------ reading back
 
@@ -285,9 +289,10 @@ class Journal:
                 continue  # others may have made room on the disk
 
     def _has_room(self, size_bytes: int) -> bool:
-        if not size_bytes:
-            return self.space.look_for_change()
-        return self.space.look(size_bytes) and self._live.owned_count < MOST_RECORDS
+        fits = self.space.look(size_bytes)
+        if not size_bytes:  # a change of names takes little
+            return not self.space.far_over
+        return fits and self._live.owned_count < MOST_RECORDS
 
     async def make_room(self) -> None:
         """After an operation was refused: return when space was freed for it. Raises: Full, Unreachable."""

@@ -10,7 +10,7 @@ that comes free, so the journal writes each byte twice at most, on average.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -48,9 +48,6 @@ class LiveRecords:
     def __contains__(self, seq: int) -> bool:
         return seq in self._places
 
-    def __iter__(self) -> Iterator[int]:
-        return iter(self._places)
-
     @property
     def owned_count(self) -> int:
         """Those that are not disowned."""
@@ -80,9 +77,11 @@ class LiveRecords:
         self._disowned.difference_update(gone)
         return gone
 
-    def disown(self, seqs: Iterable[int]) -> None:
-        """These are never to be recovered."""
-        self._disowned.update(seq for seq in seqs if seq in self._places)
+    def disown(self, seqs: Iterable[int]) -> list[int]:
+        """These are never to be recovered. Returns those that are live."""
+        live = [seq for seq in seqs if seq in self._places]
+        self._disowned.update(live)
+        return live
 
     def data(self, seq: int, skip: int, size_bytes: int) -> tuple[Segment, int]:
         """The segment and position of a write's data from `skip` on. Raises: NotFound."""

@@ -20,7 +20,7 @@ from typing_extensions import Buffer
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
 from collective.core.file_lookup import list_folder
-from collective.mount.journal.records import CHECKSUM_BYTES, HEADER_BYTES, Header, Kind, checksum, unpack_header, verify
+from collective.mount.journal.records import HEADER_BYTES, Header, Kind, checksum, unpack_header, verify
 
 MAGIC = b"CJOURNAL"
 FORM = 2
@@ -168,7 +168,7 @@ class Segment:
     def blob_is_whole(self, position: int, size_bytes: int, expected: bytes) -> bool:
         """Whether a blob's data is what its write record says."""
         try:
-            return checksum(self.read(position, size_bytes)) == expected[:CHECKSUM_BYTES]
+            return checksum(self.read(position, size_bytes)) == expected
         except Corrupt:
             return False
 

@@ -56,7 +56,7 @@ class JournalRoom:
         self._folder = folder
         self._settings = settings
         self.total_bytes = total_bytes
-        self._set_down_bytes = 0
+        self._in_use_bytes = total_bytes  # without the segments that are set down
         self._set_limit(settings.bound_bytes)
         self._until_look = 0
         self.node_reserve_bytes = 0
@@ -101,19 +101,15 @@ class JournalRoom:
 
     def grown(self, size_bytes: int) -> None:
         self.total_bytes += size_bytes
+        self._in_use_bytes += size_bytes
         self._until_look -= size_bytes
 
     def set_down(self, size_bytes: int) -> None:
-        self._set_down_bytes += size_bytes
+        self._in_use_bytes -= size_bytes
 
     def shrunk(self, size_bytes: int) -> None:
         """What was set down is gone."""
         self.total_bytes -= size_bytes
-        self._set_down_bytes -= size_bytes
-
-    @property
-    def _counting_bytes(self) -> int:
-        return self.total_bytes - self._set_down_bytes
 
     def fits(self, size_bytes: int) -> bool:
         """Whether so many more are within the bound, as far as is known; looks at the disk now and then."""
@@ -136,18 +132,13 @@ class JournalRoom:
     @property
     def half_full(self) -> bool:
         """Whether what is in it should be sent soon."""
-        return self._counting_bytes > self._limit // 2
+        return self._in_use_bytes > self._limit // 2
 
     def mostly_over(self, live_bytes: int) -> bool:
         """Whether it is half full while what counts in it is at most a quarter: writing that again frees more."""
         return self.half_full and live_bytes <= self._limit // 4
 
-    def look_for_change(self) -> bool:
-        """Whether a change of names may come, which takes little."""
-        self.look(0)
-        return not self.far_over
-
     @property
     def far_over(self) -> bool:
         """Even small changes must stop: they may pass the bound, which is the data's, by two segments."""
-        return self._counting_bytes > self._limit + 2 * self._settings.segment_bytes
+        return self._in_use_bytes > self._limit + 2 * self._settings.segment_bytes

@@ -452,8 +452,7 @@ class WriteBack:
     def abandon(self, file: DirtyFile) -> None:
         """As `discard`, and journalled at once: no removal says so after a crash."""
         self.discard(file)
-        with suppress(CollectiveError):  # the disk: the next sync tries again
-            self.journal.write_held()
+        self.journal.try_write_held()
 
     def failing(self) -> list[tuple[DirtyFile, CollectiveError]]:
         """The files whose last upload failed, and why."""
@@ -752,8 +751,7 @@ class WriteBack:
     def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
         self._settled(self._contents.answered(queue, batch))
-        with suppress(CollectiveError):  # the disk: the next sync tries again
-            self.journal.write_held()
+        self.journal.try_write_held()
 
     def _settled(self, settled: Settled) -> None:
         self.journal.settle(settled.seqs)
