@@ -617,13 +617,14 @@ async def test_a_full_node_is_told_and_forgotten_when_it_has_room(
         with pytest.raises(Full):
             await mount.replay.flush(world.store_id, world.ino(numbers[3]))
         await until(lambda: world.ino(numbers[4]) in mount.replay._contents.problems)
-        assert isinstance(mount.replay.problem(world.ino(numbers[4])), Full)
+        with pytest.raises(Full):
+            mount.replay.raise_problem(world.ino(numbers[4]))
         await mount.put(b"small", b"goes on")
         await until(lambda: world.listing().get(b"small") == b"goes on")
         mount.committer.upload_failure = None
         await mount.replay.wait()
         assert world.listing() == {**{b"%d" % index: b"x" * 10_000 for index in range(20)}, b"small": b"goes on"}
-        assert mount.replay.problem(world.ino(numbers[4])) is None
+        assert world.ino(numbers[4]) not in mount.replay._contents.problems
 
 
 async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
@@ -641,7 +642,8 @@ async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
         mount.committer.upload_failure = Full("the node is full")
         inos = [world.ino(await mount.put(b"%d" % index, b"x" * 10_000)) for index in range(50)]
         await until(lambda: len(mount.replay.failing()) == 50)
-        assert isinstance(mount.replay.problem(inos[-1]), Full)
+        with pytest.raises(Full):
+            mount.replay.raise_problem(inos[-1])
         for _ in range(3):
             with pytest.raises(Full):
                 await mount.replay.flush(world.store_id, inos[-1])

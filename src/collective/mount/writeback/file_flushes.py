@@ -130,7 +130,7 @@ class FileFlusher:
         if has_changed and asked.item.ticket != asked.queue.schedule.last:
             asked.move_behind(self._journal.last_seq)
             if file.ino in self.waiting:
-                asked.let_pass()
+                asked.queue.let_pass(asked.item)
 
     def ask_before_close(self, file: DirtyFile) -> None:
         """As `ask`, of a file that is probably closed next. If it was written whole, its flush waits for that."""
@@ -165,7 +165,7 @@ class FileFlusher:
         flush = Flush(file, self._queue_of(file.store_id), QueuedChange([], None), place, growing, last)
         flush.queue_up()
         if file.ino in self.waiting:
-            flush.let_pass()
+            flush.queue.let_pass(flush.item)
         return flush
 
     def retry_damaged(self) -> None:
@@ -354,22 +354,23 @@ class FileFlusher:
                     self.update_preconditions(queue, content)
             queue.contents_in_doubt.clear()
         for item in batch:
-            if not item.operation_seq and item.refusal is None and not item.is_surprise:
-                self.update_preconditions(queue, item)
             flush = self._journalled.pop(item, None)
-            if flush is None:
-                if item.refusal is None:
-                    seqs += item.seqs
-                    if item.vacated is not None:
-                        vacated.append((item.operation_seq, *item.vacated))
-                        self._journal.settle([item.operation_seq])
-                else:
+            if item.refusal is not None:
+                if flush is None:
                     queue.leave(item, item.refusal)
-            elif item.refusal is None:
+                else:
+                    self._not_taken(flush, item.refusal)
+                continue
+            if not item.operation_seq and not item.is_surprise:
+                self.update_preconditions(queue, item)
+            if flush is not None:
                 seqs += self._settle(flush)
                 arrived.append(flush)
-            else:
-                self._not_taken(flush, item.refusal)
+                continue
+            seqs += item.seqs
+            if item.vacated is not None:
+                vacated.append((item.operation_seq, *item.vacated))
+                self._journal.settle([item.operation_seq])
         return Settled(seqs, arrived, any(item.is_surprise for item in batch), vacated)
 
     def update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
@@ -431,7 +432,7 @@ class FileFlusher:
         ino = flush.file.ino
         self.waiting[ino] = error
         for waiting in self.flushes_of(ino):
-            waiting.let_pass()
+            waiting.queue.let_pass(waiting.item)
         if not isinstance(error, Unreachable):
             self.problems[ino] = error
         flush.queue.wake()
@@ -462,8 +463,11 @@ class FileFlusher:
     def upload_again(self, queue: StoreQueue, lost: list[QueuedChange]) -> None:
         """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
         flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
-        for flush in flushes:
-            self._withdraw(flush)
+        for flush in flushes:  # withdraw the journalled operation; the content keeps its place in the queue
+            del self._journalled[flush.item]
+            flush.queue.put_back(flush.item)
+            self._journal.settle(flush.item.seqs)
+            flush.item.change, flush.item.seqs = None, []
         for item in lost:
             if item.change is not None:  # its file is removed, and the removal may expect this content
                 item.change.content_discarded = True
@@ -477,14 +481,6 @@ class FileFlusher:
                 reason = "the coordinator does not find the uploaded chunks"
                 self._cannot_store(flush, Unreachable(reason, "look at the nodes in `collective status`"))
             self._start(flush)
-
-    def _withdraw(self, flush: Flush) -> None:
-        """Take back a journalled operation that is not committed. The content keeps its place."""
-        item = flush.item
-        del self._journalled[item]
-        flush.queue.put_back(item)
-        self._journal.settle(item.seqs)
-        item.change, item.seqs = None, []
 
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
         """The content stays under way: reported at fsync, sent by the next mount."""

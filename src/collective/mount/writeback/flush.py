@@ -92,10 +92,6 @@ class Flush:
         """Take a place in the queue; a content that is complete holds what comes after it."""
         self.queue.add(self.item, Keys((self.file.ino & NUMBER_MASK,)), ready=False, holds=not self.growing)
 
-    def let_pass(self) -> None:
-        """The content cannot be sent soon: what was queued after it goes on."""
-        self.queue.let_pass(self.item)
-
     def drop_following(self) -> None:
         if self.following is not None:
             self.following.drop()

@@ -22,10 +22,9 @@ from functools import partial
 from types import TracebackType
 
 from collective.catalog import Reader
-from collective.catalog.commit.preconditions import named_places
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
@@ -37,7 +36,7 @@ from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, Di
 from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
-from collective.mount.writeback.recovery import is_empty, take_up
+from collective.mount.writeback.recovery import is_empty, keeps_name, take_up
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
@@ -155,7 +154,7 @@ class WriteBack:
             key = file.store_id, file.ino & NUMBER_MASK
             if not file.records or file.records[-1] > removals.get(key, 0):
                 continue
-            has_name = self._has_name(file, creates.get(key))
+            has_name = keeps_name(self._library, self._queue(file.store_id), file.ino, creates.get(key))
             if not has_name and file.records[-1] < expecting.get(key, 0):
                 # Only the record after a removal says that the file's changes were dropped. If they were sent, the file
                 # would not have the content that the removal expects.
@@ -163,31 +162,6 @@ class WriteBack:
             elif has_name is False:  # drop it when its upload fails: no program can remove it a second time
                 self._removed[file] = (math.inf, self.discard)
         return operations
-
-    def _has_name(self, file: DirtyFile, create: feed_pb2.TreeOperation | None) -> bool | None:
-        """Whether the file has a name once everything queued is committed. True if the library cannot say, None if
-        the file is gone from it. A link count would be wrong where others removed the same name."""
-        number, library = file.ino & NUMBER_MASK, self._library
-        with library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
-            try:
-                names = {(parent & NUMBER_MASK, name) for parent, name in library.tree.places_of(file.ino)}
-                unlisted = library.tree.get(file.ino).link_count - len(names)  # links in the home's write queue
-            except NotFound:
-                if create is None or library.has_change(create.id):
-                    return None
-                names, unlisted = set(named_places(create)), 0
-            except CollectiveError:
-                return True
-            for one in self._queue(file.store_id).operations_on(number):
-                if (places := named_places(one)) and not library.has_change(one.id):
-                    if number == one.rename.replaced_inode:
-                        places.reverse()
-                    if not one.HasField("link"):
-                        unlisted -= places[0] not in names
-                        names.discard(places[0])
-                    if number != unlinked_by(one):
-                        names.add(places[-1])
-        return bool(names) or unlisted > 0
 
     # ------------------------------------------------------------ changes
 
@@ -205,7 +179,7 @@ class WriteBack:
         Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable (the disk); nothing
         happened then."""
         if self._closing:
-            self._send_closing()
+            self._flush_closing()
         seq = self.journal.append_operation(store_id, operation, of_directory=of_directory, in_doubt=in_doubt)
         queue = self._queue(store_id)
         item = queue.add_operation(seq, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt)
@@ -344,7 +318,7 @@ class WriteBack:
             file.may_be_complete = True
         self.raise_problem(ino)
 
-    def _send_closing(self) -> None:
+    def _flush_closing(self) -> None:
         closing, self._closing = self._closing, {}
         for file in map(self.dirty.get, closing):
             if file is None or file.for_recovery or self._transaction_journal(file) is not None:
@@ -459,9 +433,10 @@ class WriteBack:
         waiting = self._contents.waiting
         return [(file, waiting[file.ino]) for file in self.dirty if file.ino in waiting] if waiting else []
 
-    def problem(self, ino: int) -> CollectiveError | None:
-        """Why the file's content was not sent last (Full, Refused, …), returned once. It is sent again all the same."""
-        return self._contents.problems.pop(ino, None)
+    def raise_problem(self, ino: int) -> None:
+        """Raise the error of the file's last attempt to send (Full, Refused, …), once. The content is still retried."""
+        if (problem := self._contents.problems.pop(ino, None)) is not None:
+            raise problem
 
     # ------------------------------------------------------------ waiting
 
@@ -473,7 +448,7 @@ class WriteBack:
         """
         queue = self._queue(store_id)
         if len(queue) >= BACKLOG_OPERATIONS:
-            others = sum(map(len, self._queues.values())) - len(queue)
+            others = self._queued_count() - len(queue)
             most = max(MOST_QUEUED - others, 2 * BACKLOG_OPERATIONS)
             await queue.throttle(MOST_QUEUED + BACKLOG_OPERATIONS if is_removal else most)
 
@@ -498,10 +473,6 @@ class WriteBack:
             if file is None or not file.records or file.records[0] > upto:
                 break  # else the content has moved to a later place in the queue
         self.raise_problem(ino)
-
-    def raise_problem(self, ino: int) -> None:
-        if (problem := self.problem(ino)) is not None:
-            raise problem
 
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
         """Return when nothing queued concerns what `operation` names, so that it can be submitted by itself.
@@ -570,7 +541,7 @@ class WriteBack:
         meanwhile is not waited for. Raises: why some of it is not sent."""
         last_seq = self.journal.last_seq
         last_tickets = {store_id: queue.schedule.last for store_id, queue in self._queues.items()}
-        while len(self.dirty) or any(map(len, self._queues.values())):
+        while len(self.dirty) or self._queued_count():
             scope = PathScope(self._library, request)
             files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_content(file.ino)]
             if not request.awaits_uploads:
@@ -652,11 +623,11 @@ class WriteBack:
 
     async def wait(self) -> None:
         """Send everything, open files as they stand, and return when all of it is settled."""
-        while len(self.dirty) or any(len(queue) for queue in self._queues.values()):
+        while len(self.dirty) or self._queued_count():
             for file in self.dirty:
                 if not self._contents.is_under_way(file.ino):
                     self._contents.ask(file, last=not file.writers)
-            if not any(len(queue) for queue in self._queues.values()):
+            if not self._queued_count():
                 return  # what is left is open or damaged, and sent as far as it goes
             for queue in list(self._queues.values()):
                 await queue.finished(queue.all_tickets(), is_patient=True)
@@ -710,6 +681,9 @@ class WriteBack:
                 self.journal.settle(file.take_overwritten())
             elif len(file.records) >= least_records and not self._contents.is_under_way(file.ino):
                 self._contents.ask(file)
+
+    def _queued_count(self) -> int:
+        return sum(map(len, self._queues.values()))
 
     def _queue(self, store_id: bytes) -> StoreQueue:
         queue = self._queues.get(store_id)

@@ -7,7 +7,7 @@ from functools import partial
 from operator import attrgetter, itemgetter
 
 from collective.catalog import Inline, Reader, located
-from collective.catalog.commit.preconditions import content_of
+from collective.catalog.commit.preconditions import content_of, named_places
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -21,6 +21,7 @@ from collective.mount.journal.records import (
     TruncateRecord,
     WriteRecord,
 )
+from collective.mount.writeback.cancellation import unlinked_by
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import FileFlusher
 from collective.mount.writeback.flush import Flush, fill_create
@@ -78,6 +79,32 @@ def take_up(
     for store_id, number in _saves_without_content(library, operations, unsent):
         contents.cancel_names(queue_of(store_id), number, ticket=0)
     return operations
+
+
+def keeps_name(library: Reader, queue: StoreQueue, ino: int, create: feed_pb2.TreeOperation | None) -> bool | None:
+    """Whether a file has a name once everything queued is committed. True if the library cannot say, None if the file
+    is gone from it. A link count would be wrong where others removed the same name."""
+    number = ino & NUMBER_MASK
+    with library.database.read_transaction():  # the last batch of a dead mount may be committed meanwhile
+        try:
+            names = {(parent & NUMBER_MASK, name) for parent, name in library.tree.places_of(ino)}
+            unlisted = library.tree.get(ino).link_count - len(names)  # links in the home's write queue
+        except NotFound:
+            if create is None or library.has_change(create.id):
+                return None
+            names, unlisted = set(named_places(create)), 0
+        except CollectiveError:
+            return True
+        for one in queue.operations_on(number):
+            if (places := named_places(one)) and not library.has_change(one.id):
+                if number == one.rename.replaced_inode:
+                    places.reverse()
+                if not one.HasField("link"):
+                    unlisted -= places[0] not in names
+                    names.discard(places[0])
+                if number != unlinked_by(one):
+                    names.add(places[-1])
+    return bool(names) or unlisted > 0
 
 
 def changed_files(records: Sequence[Record]) -> list[DirtyFile]:

@@ -298,7 +298,7 @@ class StoreQueue:
         if not self._takeable.is_set():
             self._takeable.set()
             self._takeable_since = asyncio.get_running_loop().time()
-        if count >= BATCH_OPERATIONS or (count and self._waiters):
+        if count >= BATCH_OPERATIONS or self._waiters:
             self._hurry.set()
 
     # ------------------------------------------------------------ waiting
@@ -319,10 +319,7 @@ class StoreQueue:
                 if check is not None:
                     check()
                 self._hurry_uploads()
-                try:
-                    async with asyncio.timeout(patience):
-                        await self._woken.wait()
-                except TimeoutError:
+                if not await is_set_within(self._woken, patience):
                     self.pass_contents(0.0, max(waiting))
         finally:
             self._waiters -= 1
