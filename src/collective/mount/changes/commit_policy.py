@@ -82,25 +82,28 @@ class Commits:
             planned = plan()
             if planned is None:
                 return None
+            operation, of_directory = planned
             if not is_leased:
-                if self._write_back.expedite_dependencies(store.feed_id, planned[0], of_directory=planned[1]):
+                if self._write_back.expedite_dependencies(store.feed_id, operation, of_directory=of_directory):
                     continue  # an upload may take minutes, and the lease comes sooner
-                return await self._leases.past_outage(partial(self._compare_and_set, store, *planned))
+                return await self._leases.past_outage(partial(self._compare_and_set, store, operation, of_directory))
+            # only the owner knows whether a directory's new parent has been moved below it meanwhile
+            changes_parent = of_directory and operation.rename.from_parent != operation.rename.to_parent
             if unanswered is not None:
-                planned = unanswered, planned[1]  # the owner ignores whatever else comes under a known id
-            elif not own and (exclusive or _moves_folder_elsewhere(planned)):
+                operation = unanswered  # the owner ignores whatever else comes under a known id
+            elif not own and (exclusive or changes_parent):
                 try:
-                    if exclusive and await self._record_reserved(store, planned, plan):
-                        return planned[0]
+                    if exclusive and await self._record_reserved(store, operation, of_directory, plan):
+                        return operation
                     self._write_back.journal.prepare_hold()
-                    await self._write_back.before(store.feed_id, planned[0], of_directory=planned[1])
+                    await self._write_back.before(store.feed_id, operation, of_directory=of_directory)
                     in_doubt = True
-                    return await self._compare_and_set(store, *planned)
+                    return await self._compare_and_set(store, operation, of_directory)
                 except Unreachable:
-                    unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
+                    unanswered = operation  # queued, and not exclusive (docs/reference/mount.md)
                     continue
-            if await self._record(store, *planned, in_doubt=in_doubt):
-                return planned[0]
+            if await self._record(store, operation, of_directory, in_doubt=in_doubt):
+                return operation
 
     async def _record(
         self,
@@ -127,11 +130,10 @@ class Commits:
         return True
 
     async def _record_reserved(
-        self, store: DataStore, planned: tuple[feed_pb2.TreeOperation, bool], plan: Plan
+        self, store: DataStore, operation: feed_pb2.TreeOperation, of_directory: bool, plan: Plan
     ) -> bool:
         """Have the owner reserve the name that is created, and record the operation. False: nothing was done. Raises:
         OSError when the name is taken."""
-        operation, of_directory = planned
         place = new_name(operation)
         if place is None or operation.HasField("rename"):
             return False
@@ -166,18 +168,9 @@ class Commits:
         if store.owner != self._own_domain:
             self._view.committed.show(store, operation, of_directory=of_directory)
             if not operation.HasField("rename"):
-                await self._await_entry(operation)
+                # the new name may be a lock, so wait briefly until this home has all that was committed before it
+                for _ in range(ENTRY_POLLS):
+                    if self._view.is_applied(operation.id):
+                        break
+                    await asyncio.sleep(ENTRY_POLL_SECONDS)
         return operation
-
-    async def _await_entry(self, operation: feed_pb2.TreeOperation) -> None:
-        """Wait briefly until this home has all that was committed before: the new name may be a lock."""
-        for _ in range(ENTRY_POLLS):
-            if self._view.is_applied(operation.id):
-                return
-            await asyncio.sleep(ENTRY_POLL_SECONDS)
-
-
-def _moves_folder_elsewhere(planned: tuple[feed_pb2.TreeOperation, bool]) -> bool:
-    """Whether a directory gets another one above it: its owner alone knows whether that one is below it meanwhile."""
-    operation, of_directory = planned
-    return of_directory and operation.HasField("rename") and operation.rename.from_parent != operation.rename.to_parent

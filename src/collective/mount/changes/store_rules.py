@@ -61,7 +61,7 @@ class StoreRules:
                 return
             self._refuse_unless_housekeeping(store, place)
 
-    def check_move(self, store: DataStore, node: Node, place: Place) -> None:
+    def _check_move(self, store: DataStore, node: Node, place: Place) -> None:
         """Before something gets another name. Raises: PermissionError."""
         if not store.limits.append_only or self._is_young(store, node):
             return
@@ -69,16 +69,16 @@ class StoreRules:
             self._refuse_unless_housekeeping(store, place)
 
     def check_rename(
-        self, store: DataStore, old: tuple[Place, Node], new: tuple[Place, Node | None], flags: int
+        self, store: DataStore, old: Place, new: Place, moved: Node, target: Node | None, flags: int
     ) -> None:
-        """Raises: PermissionError."""
-        self.check_move(store, old[1], old[0])
-        self.check_entry(store, old[1], old[0], new[0])
-        if new[1] is not None and flags & RENAME_EXCHANGE:
-            self.check_move(store, new[1], new[0])
-            self.check_entry(store, new[1], new[0], old[0])
-        elif new[1] is not None:
-            self.check_removal(store, new[1], new[0])
+        """`target` is the file that has the new name now. Raises: PermissionError."""
+        self._check_move(store, moved, old)
+        self.check_entry(store, moved, old, new)
+        if target is not None and flags & RENAME_EXCHANGE:
+            self._check_move(store, target, new)
+            self.check_entry(store, target, new, old)
+        elif target is not None:
+            self.check_removal(store, target, new)
 
     def check_entry(self, store: DataStore, node: Node, old: Place | None, new: Place) -> None:
         """Before a complete file, or a folder of such, gets a name that backup programs use for what they remove

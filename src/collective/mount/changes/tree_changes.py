@@ -207,7 +207,7 @@ class TreeChanges:
                 self._view.check_taking(parents[1], standing)
                 self._closed(store, standing)
             self._files.close_flushed(node.ino)
-            self._rules.check_rename(store, (old, node), (new, standing), flags)
+            self._rules.check_rename(store, old, new, node, standing, flags)
             now = self._wall_ns()
             rename = feed_pb2.Rename(
                 inode=node.number,

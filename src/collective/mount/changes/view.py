@@ -19,7 +19,7 @@ from math import inf
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -35,7 +35,6 @@ from collective.mount.writeback.file_flushes import Settled
 from collective.mount.writeback.flush import Flush
 from collective.wire import feed_pb2
 
-MAXIMUM_DEPTH = 1024  # no path is deeper (catalog/tree/operations)
 CONTENT_SEQ = 0  # no record of the journal has it
 DATABASE_JOURNALS = (b"-journal", b"-wal")
 """How SQLite names them, after the database. Locks are not seen at other homes, so who found one there would take it
@@ -349,7 +348,7 @@ class TreeView:
     def is_below(self, ino: int, ancestor: int) -> bool:
         """Whether a directory is `ancestor` or lies below it."""
         current: int | None = ino
-        for _ in range(MAXIMUM_DEPTH):
+        for _ in range(MAX_DEPTH):
             if current == ancestor:
                 return True
             if current is None:

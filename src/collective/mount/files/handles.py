@@ -54,6 +54,10 @@ class OpenInode:
         if handle >= self.dropping_handle:
             self.dropping_handle = 0
 
+    def withheld_growth(self, size_bytes: int) -> Growth | None:
+        """`growth`, if the kernel must drop pages before it gets this size. Starts that invalidation."""
+        return self.growth if self.growth and self.growth.withholds(size_bytes) else None
+
     @property
     def sent(self) -> DirtyFile | None:
         """`changed`, once its base has all of it. The library cannot name that content after a removal elsewhere."""

@@ -308,9 +308,8 @@ class KernelCache:
             return None
         self._drop_node(cached.ino)
         if current is not None and stat.S_IFMT(current.mode ^ cached.mode) and (entry := self.name_of(cached.ino)):
-            return Invalidation(
-                *entry
-            )  # merged mounts number by path, and the kernel takes a new type only from a lookup
+            # merged mounts number by path, and the kernel takes a new type only from a lookup
+            return Invalidation(*entry)
         return Invalidation(cached.ino)
 
     def owed_in(self, now: float) -> float | None:

@@ -122,7 +122,7 @@ class OpenFiles:
     async def wait_for_invalidations(self, node: Node) -> bool:
         """Whether any were under way."""
         opened = self._open.get(node.ino)
-        growth = opened and (self._withheld_growth(opened, node) or opened.growth)
+        growth = opened and (opened.withheld_growth(node.size_bytes) or opened.growth)
         if catching_up := growth and growth.task:
             await asyncio.wait({catching_up})
         if under_way := self.invalidations_of(node.ino):
@@ -265,15 +265,15 @@ class OpenFiles:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
         is another one while a program has the file locked."""
         contents = self._view.content(node)
-        may_differ = opened.key is not None and (opened.seen == CHANGED_HERE or opened.key != self._key(contents))
-        if may_differ and opened.seen != CHANGED_HERE:
+        if opened.key is not None and opened.seen == CHANGED_HERE:
+            self.invalidate_pages(opened.ino)
+        elif opened.key is not None and opened.key != self._key(contents):  # replaced elsewhere
             if not opened.keeps and self.is_locked(opened.ino):
                 opened.keeps = True
                 self._dropping.start(self._renew_unlocked(opened))
             if opened.keeps:
                 opened.seen = counter
                 return
-        if may_differ:
             self.invalidate_pages(opened.ino)
         opened.node, opened.changed = node, None
         self._use(opened, contents)
@@ -291,7 +291,7 @@ class OpenFiles:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
                     node = self._view.get(opened.ino)
                     opened.pages_key = self._key(self._view.content(node))
-                    if self._withheld_growth(opened, node):
+                    if opened.withheld_growth(node.size_bytes):
                         before = opened.pages_key  # `Growth` drops the pages
             yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
 
@@ -305,18 +305,14 @@ class OpenFiles:
         if opened.seen != counter and self._dirty(node.ino) is None:
             with suppress(NotFound):
                 node = self._view.get(node.ino)
-                growth = self._withheld_growth(opened, node)  # the old content stays as long as its size is shown
+                growth = opened.withheld_growth(node.size_bytes)  # the old content stays as long as its size is shown
                 if growth is None or growth.shown_bytes != opened.node.size_bytes or self.is_locked(node.ino):
                     self._look(opened, node, counter)
         if opened.keeps:
             opened.cached_reads += 1
             return opened.node
-        growth = self._withheld_growth(opened, node)
+        growth = opened.withheld_growth(node.size_bytes)
         return node if growth is None else node._replace(size_bytes=growth.shown_bytes)
-
-    def _withheld_growth(self, opened: OpenInode, node: Node) -> Growth | None:
-        """If the kernel must drop pages before it gets this size; that is started."""
-        return opened.growth if opened.growth and opened.growth.withholds(node.size_bytes) else None
 
     def _watch_growth(self, opened: OpenInode, node: Node | None = None) -> None:
         """Withhold sizes beyond the present one, unless a program may write: it would overwrite what is withheld."""

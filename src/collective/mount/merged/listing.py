@@ -21,9 +21,10 @@ from collections.abc import Container, Iterable
 from itertools import count
 from typing import NamedTuple
 
+from collective.core.address import MAX_NAME_BYTES
+
 Listed = tuple[bytes, int, int, int]
 """(name, ino, mode, size in bytes) of one entry of one folder."""
-MAX_NAME_BYTES = 255
 FILMS = frozenset(b"avi iso m2ts m4v mkv mov mp4 mpeg mpg ts vob webm wmv".split())
 EPISODE = re.compile(r"s\d+ ?e\d+|\d+x\d\d|\d{4}-\d\d-\d\d")
 

@@ -167,7 +167,7 @@ class MergedTree:
             return self._folder_node(ROOT_INO, [origin.ino for origin in self._origins() if not origin.names])
         if ino in self._open and self._open[ino] not in self._sources(ino):
             return _file_node(ino, self._reader.tree.get(self._open[ino]))
-        return self._shown(ino, self._entry(*self._place(ino)), NOTHING_KNOWN)
+        return self._shown(ino, self._entry_of(ino))
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Whatever the case and Unicode form of the name: a media server keeps the spelling that it knows."""
@@ -194,7 +194,7 @@ class MergedTree:
     def _looked_up(self, parent_ino: int, key: bytes, entry: Entry) -> Node:
         ino = self._free_number(_number(parent_ino, key), entry)
         self._places[ino] = parent_ino, key
-        return self._shown(ino, entry, NOTHING_KNOWN)
+        return self._shown(ino, entry)
 
     def parent(self, ino: int) -> int:
         return self._place(ino)[0] if ino != ROOT_INO else ROOT_INO
@@ -238,7 +238,7 @@ class MergedTree:
         """The file of the library that is open as this one, else that which was chosen, else the first."""
         if node.ino in self._open:
             return self._reader.tree.get(self._open[node.ino])
-        inos = self._entry(*self._place(node.ino)).inos
+        inos = self._entry_of(node.ino).inos
         if (chosen := self._chosen.get(node.ino, 0)) in inos[1:]:
             with suppress(NotFound):
                 if (source := self._reader.tree.get(chosen)).size_bytes == node.size_bytes:
@@ -266,7 +266,7 @@ class MergedTree:
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
         if ino == ROOT_INO:
             return {}
-        inos = [one for one in self._entry(*self._place(ino)).inos if one]
+        inos = [one for one in self._entry_of(ino).inos if one]
         return self._reader.tree.xattrs(inos[0]) if inos else {}
 
     # ------------------------------------------------------------ files that several homes have
@@ -274,7 +274,7 @@ class MergedTree:
     def versions(self, ino: int) -> dict[int, VersionReference]:
         """The contents of which one is read as this file, by the inode that has it in the library; none, where there is
         nothing to choose."""
-        inos = self._entry(*self._place(ino)).inos
+        inos = self._entry_of(ino).inos
         nodes = self._reader.tree.get_many(inos) if len(inos) > 1 else {}
         size_bytes = nodes[inos[0]].size_bytes if inos[0] in nodes else 0
         found: dict[int, VersionReference] = {}
@@ -509,10 +509,13 @@ class MergedTree:
             raise NotFound("there is no such file")
         return entry
 
+    def _entry_of(self, ino: int) -> Entry:
+        return self._entry(*self._place(ino))
+
     def _sources(self, ino: int) -> tuple[int, ...]:
         """The inodes of the library that stand at the path of this one; none while its folder awaits a key."""
         with suppress(NotFound, Refused):
-            return self._entry(*self._place(ino)).inos
+            return self._entry_of(ino).inos
         return ()
 
     def _free_number(self, number: int, entry: Entry) -> int:
@@ -533,7 +536,7 @@ class MergedTree:
         self._places.update(zip(numbers, zip(repeat(folder.plan.ino), keys), strict=False))
         return numbers, entries
 
-    def _shown(self, ino: int, entry: Entry, known: Mapping[int, Node]) -> Node:
+    def _shown(self, ino: int, entry: Entry, known: Mapping[int, Node] = NOTHING_KNOWN) -> Node:
         """`known`: nodes that were read already. Raises: NotFound."""
         if entry.kind == stat.S_IFDIR:
             return self._folder_node(ino, entry.inos, known)
