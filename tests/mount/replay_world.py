@@ -223,7 +223,7 @@ class Mount:
 
 @asynccontextmanager
 async def mounted(
-    world: World, committer: MemoryCommitter | None = None, journals: Path | None = None, *, may_rest: bool = False
+    world: World, committer: MemoryCommitter | None = None, journals: Path | None = None, *, may_defer: bool = False
 ) -> AsyncIterator[Mount]:
     folder = JournalFolder(journals or world.folder / "mounts", SETTINGS, b"boot", SILENT)
     journal = await folder.open(Path("/mnt"))
@@ -239,7 +239,7 @@ async def mounted(
         clock,
         SILENT,
         lambda one: settled.extend(one.seqs),
-        lambda _: may_rest,
+        lambda _: may_defer,
         lambda ino: None,
         world.catalog.reader,
     )

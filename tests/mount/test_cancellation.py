@@ -120,7 +120,7 @@ async def test_a_save_expects_what_the_removal_of_a_cancelled_link_did(world: Wo
     old = await mount.put(b"text", b"old")
     await mount.replay.wait()
     await mount.write(old, 0, LARGE)
-    mount.replay.end_rest(world.ino(old))
+    mount.replay.end_deferral(world.ino(old))
     link(mount, old, b"backup")
     mount.rename(await mount.put(b"tmp", b"new"), b"tmp", b"text", old)
     remove_backup(mount, old)
@@ -204,7 +204,7 @@ async def test_the_next_save_expects_a_write_that_overtook_it(
 ) -> None:
     old = await edit_backup_behind_two_saves(world, mount)
     with nullcontext() if is_answered else patch.object(FileFlusher, "answered", return_value=Settled([])):
-        mount.replay.end_rest(world.ino(old))
+        mount.replay.end_deferral(world.ino(old))
         await until(lambda: world.read(b"backup") == b"edited")
         await submitted(mount.replay)
     if is_changed_elsewhere:
@@ -223,7 +223,7 @@ async def test_the_next_save_expects_a_write_that_is_committed_after_recovery(
 
     old = await edit_backup_behind_two_saves(world, mount)
     with patch.object(mount.committer, "submit", side_effect=Unreachable("no answer")) as unanswered:
-        mount.replay.end_rest(world.ino(old))
+        mount.replay.end_deferral(world.ino(old))
         await until(lambda: unanswered.called)
         async with mounted(world, world.committer(commit_earlier_call), world.killed()) as again:
             await again.replay.wait()

@@ -43,7 +43,7 @@ from collective.core.errors import MissingChunks, Unreachable
 from collective.mount.changes.operations import RENAME_EXCHANGE, RENAME_NO_REPLACE, AttributeChange
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
-from collective.mount.journal.space import JournalRoom, JournalSettings
+from collective.mount.journal.space import JournalSettings, JournalSpace
 from collective.mount.writeback import send_queue
 from collective.wire import feed_pb2, submit_pb2
 
@@ -392,7 +392,9 @@ def test_a_mount_behaves_like_a_local_folder(tmp_path: Path, seed: int) -> None:
         settings = partial(JournalSettings, segment_bytes=story.dice.choice([300, 6000, 1 << 20]))
         with (
             patch("home_in_memory.JournalSettings", settings),
-            patch.object(JournalRoom, "mostly_over", lambda *_: story.dice.random() < 0.3),  # starts a compaction
+            patch.object(
+                JournalSpace, "is_worth_compacting", lambda *_: story.dice.random() < 0.3
+            ),  # starts a compaction
             patch.object(RealClock, "monotonic", runner.get_loop().time),
             patch.object(send_queue, "BATCH_OPERATIONS", story.dice.choice([1, 4, send_queue.BATCH_OPERATIONS])),
         ):

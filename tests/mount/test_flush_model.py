@@ -144,7 +144,7 @@ class Programs:
     async def rename(self, file: File) -> None:
         target = self.dice.choice(NAMES)
         if (replaced := self.files.get(target)) is not file:
-            self.write_back.end_rest(file.ino)
+            self.write_back.end_deferral(file.ino)
             self.mount.rename(file.number, self.name, target, replaced.number if replaced else 0)
             self.files[target], self.name = self.files.pop(self.name), target
             if replaced:
@@ -152,7 +152,7 @@ class Programs:
 
     async def link(self, file: File) -> None:
         if (target := self.dice.choice(NAMES)) not in self.files:
-            self.write_back.end_rest(file.ino)
+            self.write_back.end_deferral(file.ino)
             operation = self.mount.operation()
             operation.link.CopyFrom(feed_pb2.Link(parent=ROOT, name=target, inode=file.number))
             self.write_back.change(self.world.store_id, operation)

@@ -24,7 +24,7 @@ from collective.core.sizes import GIB, KIB, MIB
 from collective.mount.journal import journal as journal_module
 from collective.mount.journal.directory import JournalFolder, JournalLock, note_mountpoint, unfinished_journals
 from collective.mount.journal.journal import Journal
-from collective.mount.journal.live_records import read_standing
+from collective.mount.journal.live_records import read_live_records
 from collective.mount.journal.records import (
     BaseRecord,
     FillRecord,
@@ -327,7 +327,7 @@ async def test_many_small_writes_fill_the_journal(place: Place, monkeypatch: pyt
     seqs = [await journal.append_write(INO, offset, b"x", 1) for offset in range(3)]
     with pytest.raises(Full, match="journal is full"):
         await journal.append_write(INO, 3, b"x", 1)
-    await journal.room(0)
+    await journal.wait_for_space(0)
     journal.on_pressure = lambda: journal.settle(seqs)
     await journal.append_write(INO, 3, b"x", 1)
 
@@ -347,7 +347,7 @@ async def test_segments_go_when_all_in_them_is_settled(place: Place) -> None:
     assert len(segments()) >= 4
     journal.settle([first])
     assert len(segments()) >= 4, "that they are settled may be lost with the machine still"
-    assert journal.gains_by_sync
+    assert journal.has_retired_segments
     await journal.sync()
     assert len(segments()) == 1
     assert journal.size_bytes < before / 2
@@ -784,9 +784,9 @@ async def test_a_record_that_was_written_again_is_read_where_it_stands_last(
     await journal.append_write(INO + 1, 0, b"x" * (2 * KIB), 1)
     seq = await journal.append_write(INO, 0, b"L" * (3 * KIB), 2)
     first, second = journal._segments.values()
-    (copy,) = read_standing({first: first.end, second: second.end}, {seq})
-    journal._write_again(copy)
-    assert read_standing({second: second.end}, {seq}) == [copy]
+    (copy,) = read_live_records({first: first.end, second: second.end}, {seq})
+    journal._copy_forward(copy)
+    assert read_live_records({second: second.end}, {seq}) == [copy]
     assert journal.read(seq, 0, 3 * KIB) == b"L" * (3 * KIB)
 
 
@@ -845,7 +845,7 @@ async def test_compaction_copies_an_operation_as_it_was_rewritten(
     seq = journal.append_operation(STORE, operation(b"old"))
     end_segment(journal)
     journal.rewrite_operation(seq, STORE, new := operation(b"new"), in_doubt=True)
-    monkeypatch.setattr(journal.space, "mostly_over", lambda live_bytes: True)
+    monkeypatch.setattr(journal.space, "is_worth_compacting", lambda live_bytes: True)
     assert await journal.compact()
     assert (await place.open(path=place.copy("killed"))).recovered == (OperationRecord(seq, STORE, new, in_doubt=True),)
 
@@ -1008,5 +1008,5 @@ async def test_making_room_waits_for_a_pinned_segment(place: Place) -> None:
     segment.pins = 1
     await journal.sync()
     asyncio.get_running_loop().call_soon(setattr, segment, "pins", 0)
-    await journal.make_room()
+    await journal.reclaim_space()
     assert not segment.pins

@@ -157,7 +157,7 @@ async def test_a_coordinator_that_is_away_is_asked_until_it_is_back(
     source.answers = [Unreachable("away"), Unreachable("away"), 3.0]
     with pytest.raises(Unreachable):
         await leases.acquire((KEY,))
-    assert await leases.past_outage(lambda: leases.acquire((KEY,)))
+    assert await leases.retry_unreachable(lambda: leases.acquire((KEY,)))
 
 
 async def test_an_absent_name_is_known_only_under_the_lease(leases: Leases, clock: Clock) -> None:

@@ -24,7 +24,7 @@ class PacedClock:
 
     async def took(self, size_bytes: int) -> float:
         began = self.now
-        await self.pace.give_way(size_bytes)
+        await self.pace.throttle(size_bytes)
         return self.now - began
 
 

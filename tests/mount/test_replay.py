@@ -396,7 +396,7 @@ async def test_what_no_call_may_carry_is_left_and_all_else_goes_on(world: World)
         others = {b"%d" % index: b"content %d" % index for index in range(30)}
         for name, content in others.items():
             await mount.put(name, content)
-        await until(lambda: world.ino(left) in mount.replay._contents.problems)
+        await until(lambda: world.ino(left) in mount.replay._flusher.problems)
         with pytest.raises(Refused, match="not like this"):
             await mount.replay.flush(world.store_id, world.ino(left))
         with pytest.raises(Refused):  # and again, for as long as it is so
@@ -475,7 +475,7 @@ async def test_only_its_own_rename_waits_for_a_content_whose_node_died(
         mount.committer.submit_failure = Unreachable("not yet")
         mount.rename(await mount.put(b"new", b"x" * 10_000), b"new", b"paper", paper)
         mount.rename(other, b"other", b"moved")
-        await until(lambda: mount.replay._contents._journalled)
+        await until(lambda: mount.replay._flusher._journalled)
         if not is_restarted:
             await outlast(mount)
     if is_restarted:
@@ -508,7 +508,7 @@ async def test_a_file_that_was_saved_twice_by_rename_stays_readable_when_the_nod
             mount.rename(new, b"new", b"paper", paper)
             mount.replay.forget(world.ino(paper))
             paper = new
-            await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+            await until(lambda: not mount.replay._flusher.is_uploading(mount.replay._queue(world.store_id)))
         lose_uploads(mount, len(uploaded))
         mount.committer.submit_failure = None
         await outlast(mount)
@@ -533,7 +533,7 @@ async def test_nothing_overtakes_a_content_that_goes_to_another_node(world: Worl
         mount.committer.submit_failure = Unreachable("not yet")
         await mount.put(b"pack", b"x" * 10_000)
         mount.unlink(old, b"old pack")
-        await until(lambda: mount.replay._contents._journalled)
+        await until(lambda: mount.replay._flusher._journalled)
         mount.committer.lost.update(world.contents)
         mount.committer.submit_failure = None
         await mount.replay.wait()
@@ -575,9 +575,9 @@ async def test_files_that_share_a_temporary_name_stay_whole_while_the_node_is_aw
             await mount.write(new, 0, data)
             if is_synced:
                 mount.replay.synced(world.ino(new))
-                await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+                await until(lambda: not mount.replay._flusher.is_uploading(mount.replay._queue(world.store_id)))
             mount.closed(new)
-            await until(lambda: not mount.replay._contents.is_uploading(mount.replay._queue(world.store_id)))
+            await until(lambda: not mount.replay._flusher.is_uploading(mount.replay._queue(world.store_id)))
             mount.rename(new, b"new", name, numbers[name])
             mount.replay.forget(world.ino(numbers[name]))
             numbers[name] = new
@@ -591,7 +591,7 @@ async def test_a_removed_file_does_not_wait_for_its_dead_node(world: World) -> N
     async with mounted(world) as mount:
         mount.committer.submit_failure = Unreachable("not yet")
         number = await mount.put(b"large", b"x" * 10_000)
-        await until(lambda: mount.replay._contents._journalled)
+        await until(lambda: mount.replay._flusher._journalled)
         mount.unlink(number, b"large")
         mount.replay.forget(world.ino(number))
         lose_uploads(mount)
@@ -616,7 +616,7 @@ async def test_a_full_node_is_told_and_forgotten_when_it_has_room(
         numbers = [await mount.put(b"%d" % index, b"x" * 10_000) for index in range(20)]
         with pytest.raises(Full):
             await mount.replay.flush(world.store_id, world.ino(numbers[3]))
-        await until(lambda: world.ino(numbers[4]) in mount.replay._contents.problems)
+        await until(lambda: world.ino(numbers[4]) in mount.replay._flusher.problems)
         with pytest.raises(Full):
             mount.replay.raise_problem(world.ino(numbers[4]))
         await mount.put(b"small", b"goes on")
@@ -624,7 +624,7 @@ async def test_a_full_node_is_told_and_forgotten_when_it_has_room(
         mount.committer.upload_failure = None
         await mount.replay.wait()
         assert world.listing() == {**{b"%d" % index: b"x" * 10_000 for index in range(20)}, b"small": b"goes on"}
-        assert world.ino(numbers[4]) not in mount.replay._contents.problems
+        assert world.ino(numbers[4]) not in mount.replay._flusher.problems
 
 
 async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
@@ -672,7 +672,7 @@ async def test_a_file_that_fits_does_not_wait_behind_larger_ones(world: World, m
             await mount.put(b"%d" % index, b"x" * 100_000)
         await mount.put(b"small", b"x" * 10_000)
         await until(lambda: len(mount.replay.failing()) == 21)
-        free_bytes, retries = 50_000, mount.replay._contents._retries
+        free_bytes, retries = 50_000, mount.replay._flusher._retries
         for cause in retries._queues:
             retries.release(cause, 1)
         await until(lambda: world.listing().get(b"small") == b"x" * 10_000)
@@ -794,7 +794,7 @@ async def test_nothing_is_remembered_of_a_removed_file_that_could_not_be_sent(wo
         return staged.HasField("layout")
 
     async with mounted(world) as mount:
-        contents = mount.replay._contents
+        contents = mount.replay._flusher
         mount.committer.never = never
         mount.committer.upload_failure = Full("the node is full") if why == "full" else None
         number = await mount.put(b"large", b"x" * 10_000)

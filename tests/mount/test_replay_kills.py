@@ -369,7 +369,7 @@ async def test_a_write_that_waited_for_room_lies_on_what_the_file_has_by_then(
         mount.opened(number)
         gate = asyncio.Event()
         with monkeypatch.context() as patched:
-            patched.setattr(mount.journal, "room", lambda size_bytes: gate.wait())
+            patched.setattr(mount.journal, "wait_for_space", lambda size_bytes: gate.wait())
             waits = asyncio.create_task(mount.write(number, 10, b"waited"))
             await asyncio.sleep(0)
         mount.opened(number)
@@ -501,7 +501,7 @@ async def test_a_large_write_lies_on_what_was_answered_meanwhile(world: World, m
         monkeypatch.setattr(mount.journal, "_in_thread", in_thread)
         mount.closed(number)
         await submitted(mount.replay)
-        await until(lambda: world.listing().get(b"file") and not mount.replay._contents.is_under_way(world.ino(number)))
+        await until(lambda: world.listing().get(b"file") and not mount.replay._flusher.is_under_way(world.ino(number)))
         gate.set()
         await writes
         copy = world.killed()
@@ -695,7 +695,7 @@ async def test_a_second_flush_of_the_same_writes_is_recovered(
         await mount.write(number, 0, data)
         mount.replay.synced(world.ino(number))
         if case != "last chunk":
-            mount.replay._contents.ask(mount.file(number))  # else the first flush becomes the last
+            mount.replay._flusher.ask(mount.file(number))  # else the first flush becomes the last
         mount.closed(number)
         if case == "written again":
             mount.opened(number)

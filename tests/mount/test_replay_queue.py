@@ -46,7 +46,7 @@ def queue_for(committer: SlowCommitter, *, needs_room: bool = False) -> StoreQue
         SILENT,
         _sync_journal=lambda: asyncio.sleep(0),
         _answered=ignore,
-        _needs_room=lambda: needs_room,
+        _needs_space=lambda: needs_room,
         _upload_again=ignore,
         _before_sending=ignore,
         _overtakable=lambda queue: (),

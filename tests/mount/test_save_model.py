@@ -82,7 +82,7 @@ class Story:
         mount.closed(number)
         await self.pause()
         self.saved[target].append(data)
-        mount.replay.end_rest(self.world.ino(number))
+        mount.replay.end_deferral(self.world.ino(number))
         if self.backs_up_by:
             self.back_up(mount, target, replaced)
         mount.rename(number, name, target, 0 if self.backs_up_by == "rename" else replaced)

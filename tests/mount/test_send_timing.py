@@ -23,8 +23,8 @@ CHUNK = 8 * MIB
 class Program:
     """Writes to one file, whose contents arrive the moment they are sent."""
 
-    def __init__(self, size_bytes: int, *, may_rest: bool = True, ino: int = 1) -> None:
-        self.timing = SendTiming(lambda store_id: may_rest)
+    def __init__(self, size_bytes: int, *, may_defer: bool = True, ino: int = 1) -> None:
+        self.timing = SendTiming(lambda store_id: may_defer)
         base = VersionReference(STORE, b"v" * 16, size_bytes, (b"p" * 32,), b"k" * 32)
         self.table = DirtyTable(StorageNeed(Space, time.monotonic))
         self.file = self.table.begin(ino, STORE, base, 0)
@@ -49,7 +49,7 @@ def test_a_disk_image_in_use_is_sent_rarely() -> None:
     machine.table.writers[machine.file.ino] = 1
     for now in range(0, 86400, 10):
         machine.write(now, now * 7919 * 4096 % (25 * CHUNK - 4096), 4096)
-        if machine.timing.is_over(machine.file, now + 9):
+        if machine.timing.is_due_at_tick(machine.file, now + 9):
             machine.send(now + 9)
     assert 0 < machine.stored_bytes < 2 * 1000 * MIB
 
@@ -61,11 +61,11 @@ def test_a_download_in_no_order_is_stored_few_times_and_shown_when_it_ends(piece
     client = Program(size_bytes)
     client.table.writers[client.file.ino] = 1
     for now, piece in enumerate(random.Random(1).sample(range(count), count)):
-        if client.file.records and client.timing.is_over(client.file, now):
+        if client.file.records and client.timing.is_due_at_tick(client.file, now):
             client.send(now)
         client.write(now, piece * piece_bytes, piece_bytes)
     client.table.writers.clear()
-    assert client.timing.is_over(client.file, count + 5)
+    assert client.timing.is_due_at_tick(client.file, count + 5)
     client.send(count + 5)
     assert client.stored_bytes < 3.5 * size_bytes
 
@@ -94,7 +94,7 @@ class Torrent:
 
     def tick(self, now: float) -> None:
         for one in self.files:
-            if one.file.records and one.file.touched and self.timing.is_over(one.file, now):
+            if one.file.records and one.file.touched and self.timing.is_due_at_tick(one.file, now):
                 one.send(now)
 
 
@@ -172,13 +172,13 @@ async def test_a_large_download_is_sent_in_the_middle_only_where_it_fills_chunks
     world: World, monkeypatch: pytest.MonkeyPatch, step_bytes: int, is_sent: bool
 ) -> None:
     monkeypatch.setattr(pipeline, "GATHERED_MOST_BYTES", 10 * MIB)
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         number = mount.create(b"film")
         mount.opened(number)
         mount.truncate(number, 20 * CHUNK)
         for piece in range(10):
             await mount.write(number, piece * step_bytes, b"x" * MIB)
-        assert mount.replay._contents.is_under_way(world.ino(number)) == is_sent
+        assert mount.replay._flusher.is_under_way(world.ino(number)) == is_sent
         mount.truncate(number, 0)
 
 
@@ -193,8 +193,8 @@ def test_changes_of_a_closed_file_go_at_once_unless_they_never_end() -> None:
     song.send(8.0)
     song.write(9.0, 0, 100)
     assert not song.timing.is_due(song.file, 9.0)
-    assert not song.timing.is_over(song.file, 500.0)
-    assert song.timing.is_over(song.file, 600.0)
+    assert not song.timing.is_due_at_tick(song.file, 500.0)
+    assert song.timing.is_due_at_tick(song.file, 600.0)
     for now in range(10_000, 10_008):
         assert song.timing.is_due(song.file, float(now))
         song.send(float(now))
@@ -211,7 +211,7 @@ def test_what_is_mostly_new_never_rests() -> None:
 
 
 def test_where_others_shall_have_it_soon_nothing_rests() -> None:
-    backup = Program(CHUNK, may_rest=False)
+    backup = Program(CHUNK, may_defer=False)
     for now in (0.0, 1.0):
         backup.write(now, 0, 1)
         assert backup.timing.is_due(backup.file, now)
@@ -224,8 +224,8 @@ def test_the_changes_of_a_day_are_sent_however_busy_a_program_is() -> None:
     for chunk in range(10_000):
         disk.write(1.0, chunk * CHUNK, 1)
     disk.write(LONGEST_SECONDS, 0, 1)
-    assert not disk.timing.is_over(disk.file, LONGEST_SECONDS)
-    assert disk.timing.is_over(disk.file, LONGEST_SECONDS + 1.0)
+    assert not disk.timing.is_due_at_tick(disk.file, LONGEST_SECONDS)
+    assert disk.timing.is_due_at_tick(disk.file, LONGEST_SECONDS + 1.0)
 
 
 def test_a_log_that_stays_open_goes_once_a_second() -> None:
@@ -245,7 +245,7 @@ async def test_what_rests_in_the_journal_is_complete_and_goes_before_a_rename(
 ) -> None:
     """A log whose lines are added one by one: the first goes at once, the others together. A kill loses none."""
     monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         number = await mount.put(b"log", bytes(MIB))
         await mount.replay.wait()
         for line in range(100):
@@ -257,7 +257,7 @@ async def test_what_rests_in_the_journal_is_complete_and_goes_before_a_rename(
         assert changes(mount.committer).count("set_content") <= 2
         assert mount.pending_content(number) == expected
         killed = world.killed()
-        mount.replay.end_rest(world.ino(number))
+        mount.replay.end_deferral(world.ino(number))
         mount.rename(number, b"log", b"log.1")
         await mount.replay.wait()
         assert changes(mount.committer)[-2:] == ["set_content", "rename"]
@@ -269,11 +269,11 @@ async def test_what_rests_in_the_journal_is_complete_and_goes_before_a_rename(
 async def test_a_closed_file_that_rested_goes_by_itself(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A minute for a chunk of 1 MiB; a file that somebody still has open is made final by its close, at once."""
     monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         song = await mount.put(b"song", bytes(MIB))
 
         def is_sent(text: bytes) -> bool:
-            return world.read(b"song")[:3] == text and not mount.replay._contents.is_under_way(world.ino(song))
+            return world.read(b"song")[:3] == text and not mount.replay._flusher.is_under_way(world.ino(song))
 
         await mount.replay.wait()
         for tag in (b"one", b"two"):
@@ -300,7 +300,7 @@ async def test_a_file_that_is_closed_while_it_is_sent_is_made_final(
     the file before that has arrived."""
     monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
     gate, hook = held_uploads()
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         song = await mount.put(b"song", bytes(MIB))
         await mount.replay.wait()
         mount.committer.hook = hook
@@ -348,13 +348,13 @@ async def test_a_database_that_grows_is_not_sent_in_the_middle_of_a_transaction(
         await mount.write(number, 0, b"1" * 8192)
         mount.replay.synced(world.ino(number))
         await until(lambda: world.listing().get(b"books.db") == b"1" * 8192)
-        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        await until(lambda: not mount.replay._flusher.is_under_way(world.ino(number)))
         await mount.write(journal, 0, b"1" * 4096)
         mount.replay._journal_of = lambda ino: mount.file(journal)
         await mount.write(number, 4096, b"2" * MIB)
         mount.clock.advance(2 * send_timing.FOLLOWED_SECONDS)
         await mount.write(number, 4096 + MIB, b"2" * MIB)
-        assert not mount.replay._contents.is_under_way(world.ino(number))
+        assert not mount.replay._flusher.is_under_way(world.ino(number))
 
 
 def test_a_small_file_that_is_overwritten_without_a_pause_is_no_stream() -> None:
@@ -368,15 +368,15 @@ def test_a_small_file_that_is_overwritten_without_a_pause_is_no_stream() -> None
 async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World, rewritten_bytes: int) -> None:
     """It arrives in bursts. Others see its beginning at once, and its end after a long pause. gocryptfs writes the
     last block again with each append."""
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         number = mount.create(b"film")
         mount.opened(number)
 
         async def pause(seconds: float) -> None:
-            await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+            await until(lambda: not mount.replay._flusher.is_under_way(world.ino(number)))
             mount.clock.advance(seconds)
             await mount.replay.tick(mount.clock.monotonic())
-            await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+            await until(lambda: not mount.replay._flusher.is_under_way(world.ino(number)))
 
         burst = b"x" * (MIB + 10_000)
         for index in range(18):
@@ -393,13 +393,13 @@ async def test_files_that_are_written_in_turn_are_not_sent_after_each_round(
 ) -> None:
     """The uploads would make the next round longer still."""
     monkeypatch.setattr(send_timing, "IDLE_SECONDS_PER_FILE", 1.0)
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         numbers = [mount.create(b"part %d" % index) for index in range(5)]
 
         async def pause(seconds: float) -> None:
             mount.clock.advance(seconds)
             await mount.replay.tick(mount.clock.monotonic())
-            await until(lambda: not any(mount.replay._contents.is_under_way(world.ino(one)) for one in numbers))
+            await until(lambda: not any(mount.replay._flusher.is_under_way(world.ino(one)) for one in numbers))
 
         for number in numbers:
             mount.opened(number)
@@ -411,9 +411,9 @@ async def test_files_that_are_written_in_turn_are_not_sent_after_each_round(
         assert [one.size_bytes for one in mount.committer.uploads] == [30_000] * 5
 
 
-@pytest.mark.parametrize("step", ["synced", "closing", "end_rest", "patched", "rewritten"])
+@pytest.mark.parametrize("step", ["synced", "closing", "end_deferral", "patched", "rewritten"])
 async def test_a_short_pause_counts_when_a_program_does_more_than_append(world: World, step: str) -> None:
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         number, burst = mount.create(b"film"), b"x" * MIB
         mount.opened(number)
         await mount.write(number, 0, burst)
@@ -427,7 +427,7 @@ async def test_a_short_pause_counts_when_a_program_does_more_than_append(world: 
         elif step != "rewritten":
             getattr(mount.replay, step)(world.ino(number))
         await mount.replay.tick(mount.clock.monotonic() + send_timing.STEP_SECONDS)
-        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        await until(lambda: not mount.replay._flusher.is_under_way(world.ino(number)))
         assert len(world.read(b"film")) == 2 * MIB
 
 
@@ -435,7 +435,7 @@ async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
-    async with mounted(world, may_rest=True) as mount:
+    async with mounted(world, may_defer=True) as mount:
         number = mount.create(b"log")
         mount.opened(number)
         await mount.write(number, 0, bytes(CHUNK - 2))
@@ -443,9 +443,9 @@ async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
         await mount.write(number, CHUNK - 2, b"a")
         mount.clock.advance(send_timing.FOLLOWED_SECONDS)
         await mount.write(number, CHUNK - 1, b"bc")
-        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        await until(lambda: not mount.replay._flusher.is_under_way(world.ino(number)))
         mount.closed(number)
-        mount.replay.end_rest(world.ino(number))
+        mount.replay.end_deferral(world.ino(number))
         mount.rename(number, b"log", b"log.1")
         await until(lambda: "rename" in changes(mount.committer))
         assert world.read(b"log.1")[-3:] == b"abc"

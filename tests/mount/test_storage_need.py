@@ -90,7 +90,7 @@ async def test_a_write_that_does_not_fit_is_refused() -> None:
     film.wrote(0, CHUNK)
 
     async def write(size_bytes: int, *, sending: bool = False) -> None:
-        await home.need.room(lambda: film.more_for(CHUNK, size_bytes), lambda: sending)
+        await home.need.wait_for_space(lambda: film.more_for(CHUNK, size_bytes), lambda: sending)
 
     await write(MIB)
     with pytest.raises(Full, match="the storage of this home is full"):
@@ -111,7 +111,7 @@ async def test_one_writer_waits_in_vain_and_not_each() -> None:
     film.wrote(0, CHUNK)
 
     async def write() -> None:
-        await home.need.room(lambda: film.more_for(CHUNK, 3 * MIB), lambda: True)
+        await home.need.wait_for_space(lambda: film.more_for(CHUNK, 3 * MIB), lambda: True)
 
     first = asyncio.create_task(write())
     await asyncio.sleep(0)
@@ -134,7 +134,7 @@ async def test_a_refused_giant_takes_no_patience_from_others() -> None:
     film = home.file()
 
     async def write(size_bytes: int) -> None:
-        await home.need.room(lambda: film.more_for(0, size_bytes), lambda: True)
+        await home.need.wait_for_space(lambda: film.more_for(0, size_bytes), lambda: True)
 
     giant = asyncio.create_task(write(1 << 40))
     await asyncio.sleep(0)
@@ -173,7 +173,7 @@ async def test_reserved_room_is_for_its_file_alone() -> None:
     film.count_in(home.need, 7)
 
     async def write(file: ChangedChunks, offset: int, size_bytes: int) -> None:
-        await home.need.room(lambda: file.more_for(offset, size_bytes), lambda: False)
+        await home.need.wait_for_space(lambda: file.more_for(offset, size_bytes), lambda: False)
         file.wrote(offset, size_bytes)
 
     await write(other, 0, CHUNK)
@@ -186,12 +186,12 @@ async def test_reserved_room_is_for_its_file_alone() -> None:
     home.now = 1.0
     film.settle()
     home.told = Space(1 << 40, 100 * MIB - 8 * encrypted_size(CHUNK), 2.0)
-    reserved.look(7, size, 2 * CHUNK, is_stored=True)
+    reserved.update(7, size, 2 * CHUNK, is_stored=True)
     assert reserved.left_bytes == 2 * encrypted_size(CHUNK)
     for chunk in (4, 6):
         await write(film, chunk * CHUNK, CHUNK)
     assert reserved.left_bytes == 0
     reserved.reserve(8, CHUNK, reserved.more_for(8, 0, CHUNK, 0, 0))
     reserved.cut(8, 0)
-    reserved.look(8, 0, 0, is_stored=False)
+    reserved.update(8, 0, 0, is_stored=False)
     assert reserved.left_bytes == 0

@@ -128,7 +128,7 @@ async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_e
 
     assert node.store_id is not None
     await mount.committer.lease_directory(node.store_id, node.number)
-    monkeypatch.setattr(mount.writing._rules, "room", wait_for_room)
+    monkeypatch.setattr(mount.writing._rules, "check_quota", wait_for_room)
     await mount.files.write(opened.handle, 0, b"2")
     assert await mount.files.read(opened.handle, 0, 1 << 20) == b"2" + b"1" * 19_999
 

@@ -32,7 +32,7 @@ from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.tasks import run_all
 from collective.mount import writer
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange
-from collective.mount.journal.space import JournalRoom
+from collective.mount.journal.space import JournalSpace
 from collective.mount.writeback import send_queue
 from collective.transfer.writes import outbox_sender
 from collective.transfer.writes.name_reservations import RESERVED_SECONDS
@@ -402,7 +402,7 @@ def test_a_compare_and_set_needs_no_room(tmp_path: Path, what_is_full: str) -> N
     """`mv` renames with this flag."""
     full = {
         "disk": patch("os.pwritev", side_effect=OSError(errno.ENOSPC, "full")),
-        "journal": patch.multiple(JournalRoom, far_over=True, fits=lambda *_: False),
+        "journal": patch.multiple(JournalSpace, over_hard_limit=True, fits=lambda *_: False),
     }
 
     async def story(homes: Homes) -> None:

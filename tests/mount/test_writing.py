@@ -1838,7 +1838,7 @@ async def test_programs_in_one_mount_make_no_conflicts(home: Home, seed: int) ->
         for _ in range(random.randrange(20)):
             await change_a_file(mount, random)
 
-    mount.writing.write_back.throttle = mount.writing.journal.room = wait_a_little
+    mount.writing.write_back.throttle = mount.writing.journal.wait_for_space = wait_a_little
     for _ in range(6):
         async with held_uploads(mount):
             await asyncio.gather(*(program() for _ in range(4)))
@@ -2243,7 +2243,7 @@ async def test_growing_a_file_keeps_what_another_home_appends_during_the_call(ho
     put(home.coordinator.catalog, b"/media/log", b"one\n")
     opened, log = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY | os.O_APPEND)
     arrival = AsyncMock(side_effect=lambda *_: put(home.coordinator.catalog, b"/media/log", b"one\ntwo\n"))
-    with patch.object(StoreRules, "room", arrival):
+    with patch.object(StoreRules, "check_quota", arrival):
         await (mount.files.write(opened.handle, 4, data) if data else mount.files.preallocate(log.ino, 0, 0, 5))
     mount.files.release(opened.handle)
     await mount.settled()
@@ -2283,7 +2283,9 @@ async def test_a_write_to_a_removed_file_outlasts_the_lookup_that_finds_it_again
     await mount.files.write(held.handle, 0, b"scratch")
     put(home.coordinator.catalog, b"/media/log", b"two")
     await mount.settled()
-    with patch.object(mount.writing.journal, "room", AsyncMock(side_effect=lambda _: names_in(mount, top(mount)))):
+    with patch.object(
+        mount.writing.journal, "wait_for_space", AsyncMock(side_effect=lambda _: names_in(mount, top(mount)))
+    ):
         await mount.files.write(held.handle, 0, b"scratch")
     mount.files.release(held.handle)
     await mount.settled()
@@ -2410,7 +2412,7 @@ async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(ho
     mine, log = await first.files.create(top(first), b"log", file(), os.O_WRONLY | os.O_APPEND)
     other = await second.files.open(log.ino, os.O_WRONLY | os.O_APPEND)
     tail = b"three" if change == "append" else bytes(5)
-    with patch.multiple(first.writing.journal, room=room, fits=lambda size_bytes: has_room.is_set()):
+    with patch.multiple(first.writing.journal, wait_for_space=room, fits=lambda size_bytes: has_room.is_set()):
         if change == "truncate":
             changing = first.files.set_attributes(log.ino, AttributeChange(size_bytes=11))
         elif change == "preallocate":

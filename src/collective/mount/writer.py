@@ -77,7 +77,7 @@ class Writer:
             clock,
             observer,
             view.settled,
-            view.may_rest,
+            view.may_defer,
             view.journal_of,
             library,
         )
@@ -126,7 +126,7 @@ class Writer:
         """Why changes stay in the journal, or are on this home's disks alone after an fsync; "" when all is well."""
         alone = [
             f"the last {'fsync' if count == 1 else f'{count} fsyncs'} in {path} found no second home"
-            for path, count in self._contents.alone.items()
+            for path, count in self._contents.unreplicated_syncs.items()
         ]
         return self.write_back.trouble or next(iter(alone), "")
 
@@ -152,4 +152,4 @@ class Writer:
         self.view.committed.refresh()
         self.view.refresh()
         self.stuck.hide_superseded()
-        self._contents.look_at_reserved()
+        self._contents.refresh_reservation()

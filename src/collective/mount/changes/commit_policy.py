@@ -77,7 +77,7 @@ class Commits:
                 return unanswered
             keys = leased() if own else ()
             is_leased = self._leases.holds(keys)
-            if not is_leased and await self._leases.past_outage(partial(self._leases.acquire, keys)):
+            if not is_leased and await self._leases.retry_unreachable(partial(self._leases.acquire, keys)):
                 continue  # what is seen now may ask for another one
             planned = plan()
             if planned is None:
@@ -86,7 +86,9 @@ class Commits:
             if not is_leased:
                 if self._write_back.expedite_dependencies(store.feed_id, operation, of_directory=of_directory):
                     continue  # an upload may take minutes, and the lease comes sooner
-                return await self._leases.past_outage(partial(self._compare_and_set, store, operation, of_directory))
+                return await self._leases.retry_unreachable(
+                    partial(self._compare_and_set, store, operation, of_directory)
+                )
             # only the owner knows whether a directory's new parent has been moved below it meanwhile
             changes_parent = of_directory and operation.rename.from_parent != operation.rename.to_parent
             if unanswered is not None:
@@ -121,7 +123,7 @@ class Commits:
                 store.feed_id, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt
             )
         except Full:
-            await self._write_back.journal.make_room()
+            await self._write_back.journal.reclaim_space()
             return False
         apply = self._view.overlay.apply_promised if promised else self._view.overlay.apply
         if reason := apply(seq, store, operation, operation.time_nanoseconds):
@@ -153,7 +155,7 @@ class Commits:
 
     async def refresh(self, store: DataStore, directory: DirectoryKey) -> None:
         """The database shows what this home's other mounts changed in a directory or file, if they can be asked."""
-        if store.owner == self._own_domain and self._leases.are_to_be_had:
+        if store.owner == self._own_domain and self._leases.are_available:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))
 

@@ -74,7 +74,7 @@ class Leases:
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property
-    def are_to_be_had(self) -> bool:
+    def are_available(self) -> bool:
         """Whether the coordinator answered lately."""
         return self._now() < self._committer.leases_valid_until()
 
@@ -86,7 +86,7 @@ class Leases:
         """The lease, if it may be used at this moment."""
         self._follow_session()
         held = self._held.get(key)
-        return held if held is not None and self.are_to_be_had else None
+        return held if held is not None and self.are_available else None
 
     def _follow_session(self) -> None:
         """A new session voids all older leases."""
@@ -141,7 +141,7 @@ class Leases:
         if key in self._asking:
             self._recalled.add(key)
 
-    async def past_outage(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
+    async def retry_unreachable(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
         """What `ask` gets, asked again while it is Unreachable; the caller's deadline ends that. `may_be_elsewhere`: it
         needs another home too, so Unreachable is raised once this home's coordinator is known to be there."""
         until = self._now() + NOTICED_SECONDS
@@ -149,7 +149,7 @@ class Leases:
             try:
                 return await ask()
             except Unreachable:
-                if may_be_elsewhere and self.are_to_be_had and self._now() >= until:
+                if may_be_elsewhere and self.are_available and self._now() >= until:
                     raise
                 await self._sleep(RETRY_SECONDS * 10)
 

@@ -78,7 +78,7 @@ class InodeNumbers:
         if not block:
             lease = partial(self._committer.lease_numbers, store_id, BLOCK_COUNT)
             async with self._locks.setdefault(store_id, asyncio.Lock()):
-                block = self._blocks.get(store_id) or await self._leases.past_outage(lease, may_be_elsewhere=True)
+                block = self._blocks.get(store_id) or await self._leases.retry_unreachable(lease, may_be_elsewhere=True)
             if not block:
                 raise Unreachable("no inode numbers are to be had for this DataStore now")
         self._blocks[store_id] = block[1:]

@@ -37,7 +37,7 @@ KNOWN_SECONDS = 30.0  # for how long the ages of files are counted from the same
 COUNTED_SECONDS = 2.0  # how long a count of what is used stands …
 COUNT_SHARE = 0.02  # … and the most of the time that counting takes
 WAIT_SECONDS = 1.5  # that a writer waits for removals on their way to make room
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
 
 
 class StoreRules:
@@ -140,10 +140,10 @@ class StoreRules:
 
     # ------------------------------------------------------------ quotas
 
-    async def room(self, store: DataStore, more_bytes: int, make_room: Callable[[bytes], None]) -> bool:
+    async def check_quota(self, store: DataStore, more_bytes: int, reclaim: Callable[[bytes], None]) -> bool:
         """Before a write by which a file grows, or not (0); whether it had to wait. Raises: OSError (EDQUOT).
 
-        What is being removed is waited for; meanwhile `make_room` is called with the store id.
+        What is being removed is waited for; meanwhile `reclaim` is called with the store id.
         """
         if more_bytes < 0 or not self._has_quota(store):
             return False
@@ -154,8 +154,8 @@ class StoreRules:
             if self._clock.monotonic() > deadline:
                 raise OSError(errno.EDQUOT, left.message)
             has_waited, deadline = True, min(deadline, self._clock.monotonic() + WAIT_SECONDS)
-            await asyncio.sleep(LOOK_SECONDS)
-            make_room(store.feed_id)
+            await asyncio.sleep(POLL_SECONDS)
+            reclaim(store.feed_id)
             quota.valid_until = -math.inf
             await self._renew(store)
         quota.written_bytes += more_bytes

@@ -87,7 +87,7 @@ class Trash:
         folder = _folder(ino)
         if not folder.part and name in PARTS[1:]:
             return self.get(folder._replace(part=PARTS.index(name)).ino)
-        return self._tree.lookup(self.standing_in(ino, name), name)
+        return self._tree.lookup(self.folder_with(ino, name), name)
 
     def parent(self, ino: int) -> int:
         folder = _folder(ino)
@@ -103,7 +103,7 @@ class Trash:
                 found[name] = self.get(folder._replace(part=part).ino)
         return sorted((name, node) for name, node in found.items() if name > after)[:limit]
 
-    def standing_in(self, ino: int, name: bytes) -> int:
+    def folder_with(self, ino: int, name: bytes) -> int:
         """The real folder in which a name of such a folder stands. Raises: NotFound."""
         for real in self._real(_folder(ino)):
             with suppress(NotFound):
@@ -136,7 +136,7 @@ class TrashPlaces:
 
     def existing(self, parent_ino: int, name: bytes) -> int:
         """The directory in which a name stands: `parent_ino` itself unless that shows a trash. Raises: NotFound."""
-        return self._trash.standing_in(parent_ino, name) if is_trash(parent_ino) else parent_ino
+        return self._trash.folder_with(parent_ino, name) if is_trash(parent_ino) else parent_ino
 
     async def for_new(self, parent_ino: int, name: bytes, beside: int | None = None) -> int:
         """The directory in which a name shall stand, in the DataStore of the inode `beside` if it has to be one's.
@@ -146,7 +146,7 @@ class TrashPlaces:
         if not is_trash(parent_ino):
             return parent_ino
         with suppress(NotFound):
-            return self._trash.standing_in(parent_ino, name)
+            return self._trash.folder_with(parent_ino, name)
         tops = self._tree.tops() if beside is None else [beside >> NUMBER_BITS << NUMBER_BITS | ROOT_NUMBER]
         if not tops:
             return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores

@@ -92,7 +92,7 @@ class TreeChanges:
         made = inherited(new, parent)
 
         def plan() -> Planned:
-            if self._standing(parent_ino, name) is not None:
+            if self._find(parent_ino, name) is not None:
                 raise OSError(errno.EEXIST, "the name is taken")
             now = self._wall_ns()
             create = feed_pb2.Create(
@@ -101,19 +101,19 @@ class TreeChanges:
             return self._author.operation(now, create=create), stat.S_ISDIR(made.mode)
 
         ino = parent.ino - parent.number + number
-        self._view.leased.unborn.add(ino)
+        self._view.leased.being_created.add(ino)
         try:
             done = await self._commits.commit(store, lambda: (key,), plan, exclusive=exclusive)
         except FileExistsError:
-            await self._seen(parent_ino, name)
+            await self._wait_for_name(parent_ino, name)
             raise
         finally:
-            self._view.leased.unborn.discard(ino)
+            self._view.leased.being_created.discard(ino)
         self._leases.added(key, name)
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
         assert done is not None
-        return await self._shown(ino, done.id)
+        return await self._wait_for_inode(ino, done.id)
 
     async def link(self, ino: int, parent_ino: int, name: bytes) -> Node:
         parent_ino = await self._places.for_new(parent_ino, name, ino)
@@ -129,7 +129,7 @@ class TreeChanges:
                 raise OSError(errno.EXDEV, "a link stays within its DataStore")
             if not node.link_count:
                 raise OSError(errno.ENOENT, "the file was removed")
-            if self._standing(parent_ino, name) is not None:
+            if self._find(parent_ino, name) is not None:
                 raise OSError(errno.EEXIST, "the name is taken")
             self._rules.check_entry(store, node, None, (parent_ino, name))
             self._files.close_flushed(ino)
@@ -154,25 +154,25 @@ class TreeChanges:
 
         def plan() -> Planned:
             nonlocal removed
-            removed = self._existing(parent_ino, name)
+            removed = self._lookup(parent_ino, name)
             if of_directory:
                 self._check_removable(removed, store)
             elif stat.S_ISDIR(removed.mode):
                 raise OSError(errno.EISDIR, "a directory")
-            self._view.check_taking(parent, removed)
-            self._closed(store, removed)
+            self._view.check_may_remove(parent, removed)
+            self._close_if_append_only(store, removed)
             self._rules.check_removal(store, removed, (parent_ino, name))
-            self._losing_name(removed)
+            self._keep_if_open(removed)
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
             operation = self._author.operation(now, unlink=unlink)
-            self._expect_seen(store, removed, operation)
+            self._add_precondition(store, removed, operation)
             return operation, of_directory
 
         done = await self._commits.commit(store, leased, plan, is_removal=True)
         assert done is not None
         self._leases.removed(key, name)
-        self._lost_name(removed, done)
+        self._name_removed(removed, done)
         return removed
 
     async def rename(self, old: tuple[int, bytes], new: tuple[int, bytes], flags: int) -> Node | None:
@@ -191,23 +191,23 @@ class TreeChanges:
 
         def leased() -> Sequence[DirectoryKey]:
             wanted = keys if flags else self._with_replaced(keys, *new)
-            if old[0] == new[0] or not _is_of_directory(self._standing(*old), self._standing(*new), flags):
+            if old[0] == new[0] or not _is_of_directory(self._find(*old), self._find(*new), flags):
                 return wanted
             return (*wanted, (store.feed_id, ROOT_NUMBER))  # against two that are moved into each other
 
         def plan() -> Planned:
             nonlocal replaced
-            node = self._existing(*old)
-            standing = replaced = self._standing(*new)
-            self._check_rename(store, node, standing, flags, (old[0], new[0]))
-            if standing is not None and standing.ino == node.ino:
+            node = self._lookup(*old)
+            existing = replaced = self._find(*new)
+            self._check_rename(store, node, existing, flags, (old[0], new[0]))
+            if existing is not None and existing.ino == node.ino:
                 return None  # two names of one file: rename(2) leaves both as they are
-            self._view.check_taking(parents[0], node)
-            if standing is not None:
-                self._view.check_taking(parents[1], standing)
-                self._closed(store, standing)
+            self._view.check_may_remove(parents[0], node)
+            if existing is not None:
+                self._view.check_may_remove(parents[1], existing)
+                self._close_if_append_only(store, existing)
             self._files.close_flushed(node.ino)
-            self._rules.check_rename(store, old, new, node, standing, flags)
+            self._rules.check_rename(store, old, new, node, existing, flags)
             now = self._wall_ns()
             rename = feed_pb2.Rename(
                 inode=node.number,
@@ -215,17 +215,17 @@ class TreeChanges:
                 from_name=old[1],
                 to_parent=parents[1].number,
                 to_name=new[1],
-                replaced_inode=standing.number if standing is not None else 0,
+                replaced_inode=existing.number if existing is not None else 0,
                 flags=flags,
                 mtime_nanoseconds=now,
                 ctime_nanoseconds=now,
             )
             operation = self._author.operation(now, rename=rename)
-            if standing is not None and not flags & RENAME_EXCHANGE:
-                self._losing_name(standing)
-                is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, standing.number)])
-                self._expect_seen(store, standing, operation, may_be_late=is_late)
-            return operation, _is_of_directory(node, standing, flags)
+            if existing is not None and not flags & RENAME_EXCHANGE:
+                self._keep_if_open(existing)
+                is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, existing.number)])
+                self._add_precondition(store, existing, operation, may_be_late=is_late)
+            return operation, _is_of_directory(node, existing, flags)
 
         if not flags:
             await self._lease_replaced(store, old, new)
@@ -236,7 +236,7 @@ class TreeChanges:
         self._leases.added(keys[1], new[1])
         if replaced is None:
             return None
-        self._lost_name(replaced, done)
+        self._name_removed(replaced, done)
         return replaced
 
     async def refresh_names(self, directory_ino: int) -> None:
@@ -252,7 +252,7 @@ class TreeChanges:
         """The node, whose content may be changed. Raises: Refused, PermissionError, NotFound."""
         node = self._view.get(ino)
         store = self._view.writable_store(node)
-        self._closed(store, node)
+        self._close_if_append_only(store, node)
         self._rules.check_content(store, node)
         return node
 
@@ -287,10 +287,10 @@ class TreeChanges:
         store = self._view.writable_store(node)
 
         def check() -> None:
-            standing = self._view.xattrs(ino).get(name)
-            if value is None and standing is None:
+            existing = self._view.xattrs(ino).get(name)
+            if value is None and existing is None:
                 raise OSError(errno.ENODATA, "no such attribute")
-            if standing not in (None, value):
+            if existing not in (None, value):
                 self._rules.check_xattr(store, node)
 
         if not node.link_count:
@@ -316,7 +316,7 @@ class TreeChanges:
             raise OSError(errno.ENOTDIR, "not a directory")
         return node
 
-    def _standing(self, parent_ino: int, name: bytes) -> Node | None:
+    def _find(self, parent_ino: int, name: bytes) -> Node | None:
         """The node that has the name now. Raises: NotFound, where another mount or home has removed the folder."""
         self._directory(parent_ino)
         if len(name) > MAX_NAME_BYTES:
@@ -326,23 +326,23 @@ class TreeChanges:
         except NotFound:
             return None
 
-    def _existing(self, parent_ino: int, name: bytes) -> Node:
-        node = self._standing(parent_ino, name)
+    def _lookup(self, parent_ino: int, name: bytes) -> Node:
+        node = self._find(parent_ino, name)
         if node is None:
             raise OSError(errno.ENOENT, "no such name")
         return node
 
-    def _closed(self, store: DataStore, node: Node) -> None:
+    def _close_if_append_only(self, store: DataStore, node: Node) -> None:
         """In an append-only DataStore a file is complete as soon as its last writer closed it."""
         if store.limits.append_only:
             self._files.close_flushed(node.ino)
 
-    def _losing_name(self, node: Node) -> None:
+    def _keep_if_open(self, node: Node) -> None:
         """Open handles keep a file whose last name is about to be removed. The removal may still fail."""
         if node.link_count == 1 and self._files.is_open(node.ino):
             self._view.overlay.keep(node.ino)
 
-    def _lost_name(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
+    def _name_removed(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
         """`node` as it was before."""
         if node.link_count == 1 and not stat.S_ISDIR(node.mode):
             is_open = self._files.is_open(node.ino)
@@ -351,13 +351,13 @@ class TreeChanges:
     async def _lease_replaced(self, store: DataStore, old: tuple[int, bytes], new: tuple[int, bytes]) -> None:
         """A rename that waits for an upload expects the content that it replaces. The lease on that content brings in
         what other mounts wrote before the rename, which is no conflict."""
-        moved = self._standing(*old)
+        moved = self._find(*old)
         if moved is not None and self._view.needs_upload(moved):
-            standing = self._standing(*new)
-            if standing is not None and stat.S_ISREG(standing.mode):
-                await self._commits.refresh(store, (store.feed_id, standing.number))
+            existing = self._find(*new)
+            if existing is not None and stat.S_ISREG(existing.mode):
+                await self._commits.refresh(store, (store.feed_id, existing.number))
 
-    def _expect_seen(
+    def _add_precondition(
         self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation, *, may_be_late: bool = False
     ) -> None:
         """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
@@ -373,10 +373,10 @@ class TreeChanges:
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:
         """The keys, and that of the directory that is replaced, so that it stays empty until it is gone."""
-        standing = self._standing(parent_ino, name)
-        if standing is None or standing.store_id is None or not stat.S_ISDIR(standing.mode):
+        existing = self._find(parent_ino, name)
+        if existing is None or existing.store_id is None or not stat.S_ISDIR(existing.mode):
             return keys
-        return (*keys, (standing.store_id, standing.number))
+        return (*keys, (existing.store_id, existing.number))
 
     def _check_removable(self, node: Node, store: DataStore) -> None:
         """Check that a directory may be removed."""
@@ -388,40 +388,40 @@ class TreeChanges:
             raise OSError(errno.ENOTEMPTY, "the directory is not empty")
 
     def _check_rename(
-        self, store: DataStore, node: Node, standing: Node | None, flags: int, parents: tuple[int, int]
+        self, store: DataStore, node: Node, existing: Node | None, flags: int, parents: tuple[int, int]
     ) -> None:
         """`parents` are the inos of the directories from which and to which. In Linux's order (fs/namei.c)."""
-        if standing is not None and flags & RENAME_NO_REPLACE:
+        if existing is not None and flags & RENAME_NO_REPLACE:
             raise OSError(errno.EEXIST, "the name is taken")
-        if standing is None and flags & RENAME_EXCHANGE:
+        if existing is None and flags & RENAME_EXCHANGE:
             raise OSError(errno.ENOENT, "there is nothing to exchange with")
         self._check_not_below(node, parents[1])
-        for one in (node, standing):
+        for one in (node, existing):
             if one is not None and one.store_id != store.feed_id:
                 raise OSError(errno.EBUSY, "a DataStore stands here")
             if one is not None and stat.S_ISDIR(one.mode) and self._view.encloses_datastore(one.ino):
                 raise OSError(errno.EBUSY, "a DataStore stands below")
-        if standing is None or standing.ino == node.ino:
+        if existing is None or existing.ino == node.ino:
             return
         if flags & RENAME_EXCHANGE:
-            self._check_not_below(standing, parents[0])
+            self._check_not_below(existing, parents[0])
         elif stat.S_ISDIR(node.mode):
-            self._check_removable(standing, store)
-        elif stat.S_ISDIR(standing.mode):
+            self._check_removable(existing, store)
+        elif stat.S_ISDIR(existing.mode):
             raise OSError(errno.EISDIR, "a directory")
 
     def _check_not_below(self, moved: Node, parent_ino: int) -> None:
         if stat.S_ISDIR(moved.mode) and self._view.is_below(parent_ino, moved.ino):
             raise OSError(errno.EINVAL, "a directory cannot be moved below itself")
 
-    async def _seen(self, parent_ino: int, name: bytes) -> None:
+    async def _wait_for_name(self, parent_ino: int, name: bytes) -> None:
         """Return when what another home has just made is seen here: `mkdir -p` looks at it next. Or after a while."""
         for _ in range(SEEN_POLLS):
-            if self._standing(parent_ino, name) is not None:
+            if self._find(parent_ino, name) is not None:
                 return
             await asyncio.sleep(SHOWN_POLL_SECONDS)
 
-    async def _shown(self, ino: int, create_id: feed_pb2.OperationId) -> Node:
+    async def _wait_for_inode(self, ino: int, create_id: feed_pb2.OperationId) -> Node:
         """The node, once the database shows it: at once, but for a change that another home has just committed.
 
         Raises: ESTALE if it is gone again, on which the kernel repeats the call.
@@ -437,7 +437,7 @@ class TreeChanges:
                 await asyncio.sleep(SHOWN_POLL_SECONDS)
 
 
-def _is_of_directory(moved: Node | None, standing: Node | None, flags: int) -> bool:
+def _is_of_directory(moved: Node | None, existing: Node | None, flags: int) -> bool:
     """Whether a rename gives a directory another name."""
-    renamed = (moved, standing) if flags & RENAME_EXCHANGE else (moved,)
+    renamed = (moved, existing) if flags & RENAME_EXCHANGE else (moved,)
     return any(node is not None and stat.S_ISDIR(node.mode) for node in renamed)

@@ -49,7 +49,7 @@ class LeasedNames:
         self._adopted = AdoptedFiles(library)
         self._leases = leases
         self._store_ids: dict[int, bytes] = {}  # by inode prefix
-        self.unborn: set[int] = set()  # inos of numbers that were never used: nothing can have them
+        self.being_created: set[int] = set()  # inos of numbers that were never used: nothing can have them
         self.list = names.list
         self.content = self._adopted.content
         self.xattrs = names.xattrs
@@ -58,7 +58,7 @@ class LeasedNames:
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound."""
-        if ino in self.unborn:
+        if ino in self.being_created:
             raise NotFound("there is no such file yet")
         return self._adopted.get(ino)
 
@@ -152,7 +152,7 @@ class TreeView:
         for flush in settled.arrived:
             if self.overlay.overrides(flush.file.ino):
                 self._show_content(flush)
-        if settled.has_surprises:
+        if settled.has_unexpected:
             self._leases.invalidate_names()  # names are not what this mount made them
 
     def _show_content(self, arrived: Flush) -> None:
@@ -176,7 +176,7 @@ class TreeView:
     def get(self, ino: int) -> Node:
         if is_trash(ino):
             return self.trash.get(ino)
-        return self._live(self.overlay.get(ino))
+        return self._with_dirty(self.overlay.get(ino))
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         if parent_ino == ROOT_INO and (trash := self.trash.of_user(name)) is not None:
@@ -213,12 +213,12 @@ class TreeView:
         return {} if is_trash(ino) else self.overlay.xattrs(ino)
 
     def _named(self, node: Node) -> Node:
-        """As `_live`, of a node that was found under a name."""
+        """As `_with_dirty`, of a node that was found under a name."""
         if node.link_count and (dirty := self._dirty.get(node.ino)) is not None:
             self.on_found_by_name(dirty)
-        return self._live(node)
+        return self._with_dirty(node)
 
-    def _live(self, node: Node) -> Node:
+    def _with_dirty(self, node: Node) -> Node:
         """With the size and time of a content that is being changed here."""
         dirty = self._dirty.get(node.ino)
         return node if dirty is None else dirty.shown(node)
@@ -269,7 +269,7 @@ class TreeView:
             return self.writable_store(node, of_names=of_names, is_retry=True)
         raise Refused(f"{store.owner} has not given WRITE here")
 
-    def check_taking(self, directory: Node, taken: Node) -> None:
+    def check_may_remove(self, directory: Node, taken: Node) -> None:
         """Check that a name may be removed from a directory: DELETE is needed for what another member made. Raises:
         Refused."""
         assert directory.store_id is not None, "names stand in DataStores"
@@ -324,7 +324,7 @@ class TreeView:
                     return journal
         return None
 
-    def may_rest(self, store_id: bytes) -> bool:
+    def may_defer(self, store_id: bytes) -> bool:
         """Whether changes may stay in the journal for long: only where a copy on this home's disk is safe enough."""
         with suppress(NotFound):
             return self.store(store_id).strategy == feed_pb2.MEDIA

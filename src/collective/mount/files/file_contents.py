@@ -69,10 +69,10 @@ class FileContents:
         self._wall_ns = wall_ns
         self._observer = observer
         self.open_inodes: dict[int, OpenInode] = {}  # by ino; `OpenFiles` adds and removes them
-        self.alone: dict[str, int] = {}
+        self.unreplicated_syncs: dict[str, int] = {}
         """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
 
-    async def hold(self, node: Node) -> None:
+    async def acquire_lease(self, node: Node) -> None:
         """Return when the library has what other mounts of this home wrote to a file, and only this one changes it;
         that holds until the caller's next `await`."""
         if (
@@ -84,21 +84,21 @@ class FileContents:
         if self._dirty.get(node.ino) is None:
             await self.write_back.throttle(node.store_id)
         keys = ((node.store_id, node.number),)
-        if not self._leases.holds(keys) and self._leases.are_to_be_had:
+        if not self._leases.holds(keys) and self._leases.are_available:
             with suppress(Unreachable):
                 await self._leases.acquire(keys, LEASE_SECONDS)
 
     @asynccontextmanager
-    async def _holding_again(self, node: Node) -> AsyncIterator[None]:
+    async def _keeping_lease(self, node: Node) -> AsyncIterator[None]:
         """Around a wait for room, during which another mount may take the lease. One that could not be had before is
         not waited for twice."""
         key = node.store_id or b"", node.number
         was_held = self.write_back.is_leased_by_create(*key) or self._leases.holds((key,))
         yield
         if was_held and not self._leases.holds((key,)):
-            await self.hold(node)
+            await self.acquire_lease(node)
 
-    def written(self, piece: Piece) -> bytes:
+    def read_piece(self, piece: Piece) -> bytes:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
 
@@ -110,15 +110,15 @@ class FileContents:
             return
         await self._check_size(node, end)
         if _is_zeros(data) and self._has_zeros(node, offset, end):
-            async with self._holding_again(node):
-                await self._room_for_zeros(node, offset, end)
+            async with self._keeping_lease(node):
+                await self._wait_for_zeros_space(node, offset, end)
             file = self._begin(node)
             file.zeros_bytes += len(data)
             self._extend(file, file.size_bytes + len(data) if is_append else end)
         else:
             if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):
-                async with self._holding_again(node):  # once begun, it would hold up a recall and keep its old base
-                    await self._journal.room(len(data))
+                async with self._keeping_lease(node):  # once begun, it would hold up a recall and keep its old base
+                    await self._journal.wait_for_space(len(data))
             file = self._begin(node)
             await self.write_back.write(file, file.size_bytes if is_append else offset, data, self._wall_ns())
 
@@ -127,7 +127,7 @@ class FileContents:
         file = self._dirty.get(node.ino)
         return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
 
-    async def _room_for_zeros(self, node: Node, offset: int, end: int) -> None:
+    async def _wait_for_zeros_space(self, node: Node, offset: int, end: int) -> None:
         """Wait for room for zeros where nothing is stored, which are kept as the file's size alone.
 
         A program that reserves room writes one into each block where the mount has no call for it: the C library's
@@ -142,8 +142,8 @@ class FileContents:
             return 0 if file.unowned else end - base_size(file.base) - file.chunks.changed_bytes
 
         if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
-            await self.write_back.room_at_nodes(more)
-        await self._journal.room(0)
+            await self.write_back.wait_for_node_space(more)
+        await self._journal.wait_for_space(0)
 
     def _extend(self, file: DirtyFile, end: int) -> None:
         """Add zeros up to `end`. The file may be longer already: its base can be newer than the caller's node."""
@@ -152,14 +152,14 @@ class FileContents:
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """As `write`."""
         await self._check_size(node, size_bytes)
-        async with self._holding_again(node):
+        async with self._keeping_lease(node):
             if not size_bytes:
-                await self._room_to_write_anew(node)
-            await self._journal.room(0)
+                await self._wait_for_rewrite_space(node)
+            await self._journal.wait_for_space(0)
         file = self._begin(node)
         self.write_back.truncate(file, size_bytes, self._wall_ns())
         self._dirty.need.reserved.cut(file.ino, size_bytes)
-        self._dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
+        self._dirty.need.reserved.update(file.ino, size_bytes, file.hole_bytes, is_stored=False)
 
     async def reserve(self, node: Node, start: int, end: int, *, keep_size: bool) -> None:
         """Room for [start, end) is kept for the file, which becomes as long unless it is to keep its size. Raises: as
@@ -171,16 +171,16 @@ class FileContents:
             file = self._dirty.get(node.ino) or node
             return reserved.more_for(node.ino, start, end, file.size_bytes, file.hole_bytes)
 
-        async with self._holding_again(node):
-            await self._journal.room(0)
+        async with self._keeping_lease(node):
+            await self._journal.wait_for_space(0)
             if node.link_count:
-                await self.write_back.room_at_nodes(more)
+                await self.write_back.wait_for_node_space(more)
                 reserved.reserve(node.ino, end, more())
         file = self._dirty.get(node.ino) or node
         if end > file.size_bytes and not keep_size:
             self._extend(self._begin(node), end)
 
-    def look_at_reserved(self) -> None:
+    def refresh_reservation(self) -> None:
         """Others may have removed or filled one of the files for which room is kept."""
         reserved = self._dirty.need.reserved
         if (ino := reserved.next()) is not None:
@@ -191,9 +191,9 @@ class FileContents:
             except Refused:
                 return  # until the DataStore's key arrives
             else:
-                reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
+                reserved.update(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
 
-    async def _room_to_write_anew(self, node: Node) -> None:
+    async def _wait_for_rewrite_space(self, node: Node) -> None:
         """Programs empty a file to write it anew (editors, `cp`). The old content keeps its place at the nodes, as an
         earlier version, so where no other is free they must hear it while the file still has that content.
 
@@ -205,8 +205,8 @@ class FileContents:
             return
         anew = min(REWRITE_SHARE * in_library, MAX_CHUNK_SIZE_BYTES)
         chunks = dirty.chunks if dirty is not None else ChangedChunks(in_library)
-        await self.write_back.room_at_nodes(partial(chunks.more_for, 0, anew))
-        await self._journal.room(anew)
+        await self.write_back.wait_for_node_space(partial(chunks.more_for, 0, anew))
+        await self._journal.wait_for_space(anew)
 
     async def _check_size(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EFBIG) for a file that no version could hold, and EDQUOT."""
@@ -215,8 +215,8 @@ class FileContents:
             more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
             if dirty is not None and more_bytes > 0 > dirty.grown_bytes:  # the quota still counts what was cut off
                 more_bytes = max(0, more_bytes + dirty.grown_bytes)
-            if await self._rules.room(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed):
-                await self.hold(node)  # another mount may have taken the lease meanwhile
+            if await self._rules.check_quota(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed):
+                await self.acquire_lease(node)  # another mount may have taken the lease meanwhile
         if size_bytes > LARGE_BYTES and node.store_id is not None:
             chunk_size = self._view.store(node.store_id).chunk_size_bytes
             if size_bytes > MAX_VERSION_PAGES * CHUNKS_PER_PAGE * chunk_size:
@@ -293,9 +293,9 @@ class FileContents:
             reason = str(error)
         path = store.path.decode(errors="replace")
         if level == "two":
-            self.alone.pop(path, None)
+            self.unreplicated_syncs.pop(path, None)
         else:
-            self.alone[path] = self.alone.get(path, 0) + 1
+            self.unreplicated_syncs[path] = self.unreplicated_syncs.get(path, 0) + 1
             self._observer.warning("mount.level_not_reached", path=path, level="local", reason=reason)
 
 

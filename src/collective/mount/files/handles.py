@@ -28,7 +28,7 @@ class OpenInode:
     apart), and the `node` it last was. `seen`: the library's change counter when that was looked up; CHANGED_HERE when
     a program of this machine wrote to it since. `cached_reads`: how often the kernel asked for pages to keep, and
     `dropped_reads` how many of these had been asked for when it was last made to drop its pages. No such page lies
-    behind `cached_end`. `keeps`: it has the content from before others replaced it, since a program locked it."""
+    behind `cached_end`. `is_pinned`: it has the content from before others replaced it, since a program locked it."""
 
     ino: int
     node: Node
@@ -40,7 +40,7 @@ class OpenInode:
     cached_reads: int = 0
     dropped_reads: int = 0
     cached_end: int = 0
-    keeps: bool = False
+    is_pinned: bool = False
     pages_key: Hashable = None  # the oldest content of which the kernel may have pages; None: unknown
     changed: DirtyFile | None = None  # this mount's changes since the library's content was looked up
     growth: Growth | None = None  # None while a program here may change the size

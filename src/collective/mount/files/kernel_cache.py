@@ -168,7 +168,7 @@ class KernelCache:
         for source, entry, cached in ((old, new, moved), (new, old, replaced if exchanged else None)):
             if cached is not None:
                 may_be_stale = cached[1] < self.certain_since(source[0]) or cached[0] in self._lost_a_name
-                if may_be_stale and self._entry(*entry) != cached[0]:
+                if may_be_stale and self._current_ino(*entry) != cached[0]:
                     self._lost_a_name[cached[0]] = _NameLoss(now)
                 self._put_entry(entry, cached[0], now)
                 self.ctime_changed_here(cached[0])
@@ -226,7 +226,7 @@ class KernelCache:
     def stale_named(self, names: Container[bytes]) -> Iterator[Invalidation | None]:
         """As `stale`, of the entries with one of these names alone."""
         for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
-            yield None if self._entry(*entry) == ino else Invalidation(*entry, stale_for=ino)
+            yield None if self._current_ino(*entry) == ino else Invalidation(*entry, stale_for=ino)
 
     def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
         """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""
@@ -278,9 +278,9 @@ class KernelCache:
                 else:
                     yield None
         for node in nodes.values():
-            yield self._compared(node, self._present(node.ino))
+            yield self._compared(node, self._current_node(node.ino))
         for (parent_ino, name), ino in entries.items():
-            yield None if self._entry(parent_ino, name) == ino else Invalidation(parent_ino, name, stale_for=ino)
+            yield None if self._current_ino(parent_ino, name) == ino else Invalidation(parent_ino, name, stale_for=ino)
 
     def _listed(self, parent_ino: int, names: Sequence[bytes]) -> Iterator[tuple[bytes, Node]]:
         """What stands under sorted names of a folder, as long as a page has enough of them to be worth its question.
@@ -326,13 +326,13 @@ class KernelCache:
         if len(self._name_of) > len(self._entries) + MOST_REPLACED:
             self._name_of = {ino: entry for ino, entry in self._name_of.items() if entry in self._entries}
 
-    def _present(self, ino: int) -> Node | None:
+    def _current_node(self, ino: int) -> Node | None:
         try:
             return self._names.get(ino)
         except CollectiveError:
             return None
 
-    def _entry(self, parent_ino: int, name: bytes) -> int | None:
+    def _current_ino(self, parent_ino: int, name: bytes) -> int | None:
         try:
             return self._names.lookup(parent_ino, name).ino
         except CollectiveError:  # gone, or not readable any more: the kernel must ask again

@@ -59,7 +59,7 @@ REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request hol
 DROP_SECONDS = 0.1
 """How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
 kernel's queue behind such writes: it is dropped once they are answered."""
-LOCK_LOOK_SECONDS, LONGEST_LOCK_LOOK_SECONDS = 0.02, 1.0
+LOCK_POLL_SECONDS, LONGEST_LOCK_POLL_SECONDS = 0.02, 1.0
 """How often it is looked whether a lock is gone: a program may hold it for a query, or for as long as it runs."""
 
 
@@ -92,7 +92,7 @@ class OpenFiles:
         self.preparation = preparation
         lists_quickly = preparation.lists_quickly if preparation is not None else lambda folder: True
         self.prefetcher = Prefetcher(view, self.unread, reader, asyncio.get_running_loop().time, lists_quickly)
-        self._dropping = Tasks()
+        self._invalidations = Tasks()
         self._dirty = written.write_back.dirty.get if written is not None else lambda ino: None
         self.handles: HandleTable[FileHandle] = HandleTable()
         self._open = written.open_inodes if written is not None else {}
@@ -111,13 +111,13 @@ class OpenFiles:
     async def names_changed(self, names: Iterable[bytes]) -> None:
         """A command has moved or removed these: the next program must not find them in the kernel's cache."""
         if self.revalidate is not None:
-            await asyncio.wait({self._dropping.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
+            await asyncio.wait({self._invalidations.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
     async def drop_name(self, name: Invalidation, *, holds_inode: bool) -> None:
         """Have the kernel drop a name, for which it locks the folder. A request that `holds_inode` waits only briefly:
         an unlink or rename may hold the folder until it gets that inode."""
         timeout = REVALIDATE_SECONDS if holds_inode else None
-        await asyncio.wait({self._dropping.start(self.take_back(name))}, timeout=timeout)
+        await asyncio.wait({self._invalidations.start(self.take_back(name))}, timeout=timeout)
 
     async def wait_for_invalidations(self, node: Node) -> bool:
         """Whether any were under way."""
@@ -132,7 +132,7 @@ class OpenFiles:
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
         self.revalidate, self.take_back = None, _nothing_cached
-        await self._dropping.cancel()
+        await self._invalidations.cancel()
 
     def is_open(self, ino: int) -> bool:
         return ino in self._open
@@ -164,7 +164,7 @@ class OpenFiles:
                 self.release(number)
                 raise
         if handle.writes:
-            self._counted(handle, writing=True)
+            self._count_writer(handle, writing=True)
             self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
             opened.growth = None
         else:
@@ -194,15 +194,15 @@ class OpenFiles:
         try:
             if self.preparation is not None and len(opened.handles) == 1:
                 self.preparation.opened(node)
-            if opened.keeps and not self.is_locked(node.ino):
-                self._renew(opened)  # the kernel drops its pages when `open` reports another content
-            if not opened.keeps:
+            if opened.is_pinned and not self.is_locked(node.ino):
+                self._unpin(opened)  # the kernel drops its pages when `open` reports another content
+            if not opened.is_pinned:
                 opened.node = node
             dirty = self._dirty(node.ino)
             if dirty is not None:
                 self._use_base(opened, dirty)
             elif node.link_count or opened.key is None:  # else removed while it was open: its content is the one it had
-                self._look(opened, node, self._view.change_counter())
+                self._refresh(opened, node, self._view.change_counter())
             return number
         except BaseException:
             self.release(number)
@@ -221,7 +221,7 @@ class OpenFiles:
         """Close a handle."""
         handle = self.handles.remove(number)
         opened = handle.opened
-        self._counted(handle, writing=False)
+        self._count_writer(handle, writing=False)
         opened.handles.discard(handle)
         if opened.handles:
             self._watch_growth(opened)
@@ -230,14 +230,14 @@ class OpenFiles:
             self.invalidate_pages(opened.ino)
         if opened.content is not None:
             self.reader.close(opened.content)
-        opened.keeps = False
+        opened.is_pinned = False
         del self._open[opened.ino]
         if self.preparation is not None:
             self.preparation.closed(opened.ino)
         if self._written is not None:
             self._written.released(opened.ino)
 
-    def _counted(self, handle: FileHandle, *, writing: bool) -> None:
+    def _count_writer(self, handle: FileHandle, *, writing: bool) -> None:
         """Whether the handle counts among those that may still write."""
         if handle.counted == writing or self._written is None:
             return
@@ -253,25 +253,25 @@ class OpenFiles:
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
             if handle.flushed:
-                self._counted(handle, writing=False)
+                self._count_writer(handle, writing=False)
         if self._written is not None:
-            self._written.write_back.end_rest(ino)
+            self._written.write_back.end_deferral(ino)
 
     def invalidate_pages(self, ino: int) -> None:
         """Have the kernel drop a file's pages when it is opened next."""
         self._cached_keys[ino] = None
 
-    def _look(self, opened: OpenInode, node: Node, counter: int) -> None:
+    def _refresh(self, opened: OpenInode, node: Node, counter: int) -> None:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
         is another one while a program has the file locked."""
         contents = self._view.content(node)
         if opened.key is not None and opened.seen == CHANGED_HERE:
             self.invalidate_pages(opened.ino)
         elif opened.key is not None and opened.key != self._key(contents):  # replaced elsewhere
-            if not opened.keeps and self.is_locked(opened.ino):
-                opened.keeps = True
-                self._dropping.start(self._renew_unlocked(opened))
-            if opened.keeps:
+            if not opened.is_pinned and self.is_locked(opened.ino):
+                opened.is_pinned = True
+                self._invalidations.start(self._unpin_when_unlocked(opened))
+            if opened.is_pinned:
                 opened.seen = counter
                 return
             self.invalidate_pages(opened.ino)
@@ -307,8 +307,8 @@ class OpenFiles:
                 node = self._view.get(node.ino)
                 growth = opened.withheld_growth(node.size_bytes)  # the old content stays as long as its size is shown
                 if growth is None or growth.shown_bytes != opened.node.size_bytes or self.is_locked(node.ino):
-                    self._look(opened, node, counter)
-        if opened.keeps:
+                    self._refresh(opened, node, counter)
+        if opened.is_pinned:
             opened.cached_reads += 1
             return opened.node
         growth = opened.withheld_growth(node.size_bytes)
@@ -319,28 +319,28 @@ class OpenFiles:
         if opened.growth is None and not any(handle.writes for handle in opened.handles):
             with suppress(CollectiveError):  # removed, or not readable: it grows no more
                 size_bytes = (node or self._view.get(opened.ino)).size_bytes
-                opened.growth = Growth(opened.ino, size_bytes, self._dropping, self._invalidate)
+                opened.growth = Growth(opened.ino, size_bytes, self._invalidations, self._invalidate)
 
     async def _invalidate(self, stale: Invalidation) -> None:
         await self.take_back(stale)  # which `stop` replaces
 
-    async def _renew_unlocked(self, opened: OpenInode) -> None:
+    async def _unpin_when_unlocked(self, opened: OpenInode) -> None:
         """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
         kernel has nothing of the one before."""
-        pause = LOCK_LOOK_SECONDS
-        while opened.keeps:
+        pause = LOCK_POLL_SECONDS
+        while opened.is_pinned:
             await asyncio.sleep(pause)
-            pause = min(2 * pause, LONGEST_LOCK_LOOK_SECONDS)
+            pause = min(2 * pause, LONGEST_LOCK_POLL_SECONDS)
             if self.is_locked(opened.ino):
                 continue
             reads = opened.cached_reads
             await self.take_back(Invalidation(opened.ino))
-            if opened.cached_reads == reads and opened.keeps and not self.is_locked(opened.ino):
-                self._renew(opened)
+            if opened.cached_reads == reads and opened.is_pinned and not self.is_locked(opened.ino):
+                self._unpin(opened)
 
-    def _renew(self, opened: OpenInode) -> None:
+    def _unpin(self, opened: OpenInode) -> None:
         """The lock is gone, and the kernel has nothing of the file."""
-        opened.keeps = False
+        opened.is_pinned = False
         with suppress(NotFound):
             opened.node = self._view.get(opened.ino)
             self._use(opened, self._view.content(opened.node))
@@ -348,7 +348,7 @@ class OpenFiles:
     def _use_base(self, opened: OpenInode, dirty: DirtyFile) -> None:
         """From now on read the content below the changes made here."""
         opened.seen, opened.changed = CHANGED_HERE, dirty
-        opened.keeps = False
+        opened.is_pinned = False
         self._use(opened, dirty.base)
 
     @staticmethod
@@ -416,7 +416,7 @@ class OpenFiles:
             return dirty.plan(offset, length)
         if opened.seen != (counter := self._view.change_counter()):
             try:
-                self._look(opened, self._view.get(opened.ino), counter)
+                self._refresh(opened, self._view.get(opened.ino), counter)
             except NotFound:  # removed: its content is the one it had
                 if opened.sent is not None:
                     self._use_base(opened, opened.sent)
@@ -438,13 +438,13 @@ class OpenFiles:
         if not pieces:
             return b""
         if len(pieces) == 1 and pieces[0].seq > 0:
-            return self._written.written(pieces[0])
+            return self._written.read_piece(pieces[0])
         content, inline = opened.content, opened.inline
         whole = bytearray(pieces[-1].end - offset)
         below = []
         for piece in pieces:  # the journal's part first: what waits below must not see it go
             if piece.seq > 0:
-                whole[piece.start - offset : piece.end - offset] = self._written.written(piece)
+                whole[piece.start - offset : piece.end - offset] = self._written.read_piece(piece)
             elif piece.seq == BASE:
                 below.append(piece)
         for piece in below:
@@ -463,12 +463,12 @@ class OpenFiles:
             raise OSError(errno.EBADF, "not open for writing")
         opened = handle.opened
         handle.flushed = False
-        self._counted(handle, writing=True)
+        self._count_writer(handle, writing=True)
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
         if appends is None:
             appends = bool(handle.flags & os.O_APPEND) and (at_end or not _may_be_mapped(opened, offset))
         async with self._size_lock(opened.ino) if appends else nullcontext():
-            await self._written.hold(opened.node)
+            await self._written.acquire_lease(opened.node)
             dirty = self._dirty(opened.ino)
             if dirty is None:  # the first write after an upload
                 try:
@@ -489,7 +489,7 @@ class OpenFiles:
         """After a write past the kernel's pages. The kernel drops what it has when the write begins, and not what
         others read until the end. Source: generic_file_direct_write in the kernel's mm/filemap.c."""
         if opened.dropped_reads != opened.cached_reads:
-            await asyncio.wait({self._dropping.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
+            await asyncio.wait({self._invalidations.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
 
     async def _drop_pages(self, opened: OpenInode) -> None:
         """Have the kernel drop the pages that it has or waits for."""
@@ -506,7 +506,7 @@ class OpenFiles:
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EISDIR, EROFS), CollectiveError."""
         async with self.changing(node) as written, self._size_lock(node.ino):
-            await written.truncate(await self._held(node), size_bytes)
+            await written.truncate(await self._leased(node), size_bytes)
             self.ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
@@ -514,15 +514,15 @@ class OpenFiles:
         CollectiveError."""
         async with self.changing(node) as written, self._size_lock(node.ino):
             if mode & (PUNCH_HOLE | ZERO_RANGE):
-                zeros_end = min(end, (await self._held(node)).size_bytes)
+                zeros_end = min(end, (await self._leased(node)).size_bytes)
                 if zeros_end - start > MOST_ZEROED_BYTES:
                     raise OSError(errno.EOPNOTSUPP, "so many zeros would have to be written")
                 for at in range(start, zeros_end, ZEROED_BYTES):
                     zeros = bytes(min(ZEROED_BYTES, zeros_end - at))
-                    await written.write(await self._held(node), at, zeros)
+                    await written.write(await self._leased(node), at, zeros)
                     await asyncio.sleep(0)  # `fstrim` on a disk image would hold up other programs for a second
             if not mode & PUNCH_HOLE:
-                node, keep_size = await self._held(node), bool(mode & KEEP_SIZE)
+                node, keep_size = await self._leased(node), bool(mode & KEEP_SIZE)
                 await written.reserve(node, start, end, keep_size=keep_size)
                 if end > node.size_bytes and not keep_size:
                     self.ends.cut(node.ino, end)
@@ -545,10 +545,10 @@ class OpenFiles:
                 self._watch_growth(opened)
             self._written.write_back.closed(node.ino)
 
-    async def _held(self, node: Node) -> Node:
+    async def _leased(self, node: Node) -> Node:
         """The file as it is, which no other mount changes until the caller's next `await`."""
         assert self._written is not None
-        await self._written.hold(node)
+        await self._written.acquire_lease(node)
         with suppress(NotFound):  # removed while it is open: no other home changes it
             return self._view.get(node.ino)
         return node

@@ -31,11 +31,11 @@ from collective.mount.journal.recovery import recover
 from collective.mount.journal.segments import disk_failure, list_segments
 from collective.mount.journal.space import JournalSettings
 
-LOOKED_AT_SECONDS = 0.02  # a process that looks at a lock has it for some microseconds
+PROBED_SECONDS = 0.02  # a process that looks at a lock has it for some microseconds
 OWN_SECONDS = 1.0  # … but longer on a busy machine, and a mount must not pass over its own journal for that
 RECOVERY_SECONDS = 5.0  # how long a recovery process that was asked to end is waited for
 POLL_SECONDS = 0.005
-GIVE_WAY_SECONDS = 0.1  # how often a recovery process checks whether a mount asks for its journal
+REQUEST_POLL_SECONDS = 0.1  # how often a recovery process checks whether a mount asks for its journal
 PREFIX = "journal-"
 LOCK, MOUNTPOINT = "lock", "mountpoint"  # files beside the segments
 STAT_BLOCK_BYTES = 512  # of st_blocks, whatever the file system's
@@ -68,7 +68,7 @@ class JournalLock:
             await asyncio.sleep(POLL_SECONDS)
         os.ftruncate(self._descriptor, 1 if for_recovery else 0)
         if for_recovery:
-            threading.Thread(target=self._give_way, daemon=True).start()
+            threading.Thread(target=self._exit_on_request, daemon=True).start()
         return True
 
     def release(self) -> None:
@@ -76,9 +76,9 @@ class JournalLock:
         self._released.set()
         os.close(self._descriptor)
 
-    def _give_way(self) -> None:
+    def _exit_on_request(self) -> None:
         """End this process when a mount asks for the journal. In a thread: reading a journal blocks the event loop."""
-        while not self._released.wait(GIVE_WAY_SECONDS):
+        while not self._released.wait(REQUEST_POLL_SECONDS):
             with contextlib.suppress(OSError):
                 if not os.fstat(self._descriptor).st_size and not self._released.is_set():
                     os.kill(os.getpid(), signal.SIGTERM)
@@ -225,13 +225,13 @@ class JournalFolder:
         own = [path for path in found if _mountpoint_of(path) == mountpoint]
         unused = range(max(map(_number, found), default=0) + 1, MOST_JOURNALS + 1)
         for number in (*map(_number, own or found), *unused):
-            if await self._take(number, OWN_SECONDS if own else LOOKED_AT_SECONDS, for_recovery=False):
+            if await self._take(number, OWN_SECONDS if own else PROBED_SECONDS, for_recovery=False):
                 return self._open()
         raise Conflict(f"{MOST_JOURNALS} mounts of this home are running", "unmount one")
 
     async def open_orphaned(self, number: int) -> Journal | None:
         """As `open`, for a recovery process; None when another process has that journal."""
-        return self._open() if await self._take(number, LOOKED_AT_SECONDS, for_recovery=True) else None
+        return self._open() if await self._take(number, PROBED_SECONDS, for_recovery=True) else None
 
     def release(self) -> None:
         """Others may have it; the journal is closed already."""

@@ -31,7 +31,7 @@ from collective.core.full_seconds import IdleBackoff
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.mount.journal import records
-from collective.mount.journal.live_records import LiveRecord, LiveRecords, read_standing
+from collective.mount.journal.live_records import LiveRecord, LiveRecords, read_live_records
 from collective.mount.journal.records import (
     BaseRecord,
     FillRecord,
@@ -42,12 +42,12 @@ from collective.mount.journal.records import (
 )
 from collective.mount.journal.recovery import Recovery
 from collective.mount.journal.segments import Segment
-from collective.mount.journal.space import JournalRoom, JournalSettings
+from collective.mount.journal.space import JournalSettings, JournalSpace
 from collective.mount.journal.sync import SegmentSync
 from collective.wire import feed_pb2
 
 THREAD_BYTES = 256 * KIB  # writing less holds the event loop under 0.1 ms
-ROOM_LOOK_SECONDS = 1.0
+SPACE_POLL_SECONDS = 1.0
 THREADS = 4
 MOST_RECORDS = 500_000  # however small a write is, it takes 420 bytes of memory, and twice that in recovery
 HELD_RECORDS = 512
@@ -68,7 +68,7 @@ class Journal:
         self._segments: dict[int, Segment] = {segment.number: segment for segment in found.segments}
         self._live = LiveRecords(self._segments)
         self._next_seq = found.next_seq + 1  # after the boot record
-        self.space = JournalRoom(folder, settings, sum(segment.end for segment in found.segments))
+        self.space = JournalSpace(folder, settings, sum(segment.end for segment in found.segments))
         self.pauses = IdleBackoff()
         """Of work on what the journal holds; over at the next record."""
         self._compacting = False
@@ -122,7 +122,7 @@ class Journal:
     ) -> int:
         """A change of the tree; its seq. It is journalled when this returns. `of_directory`: what it makes, moves or
         removes is a directory. Raises: Full, Unreachable (the disk fails); nothing was appended then."""
-        if self.space.far_over:
+        if self.space.over_hard_limit:
             raise Full("the mount's journal is full", "see `collective status`: what keeps it from being sent?")
         flags = (records.OF_DIRECTORY if of_directory else 0) | (records.IN_DOUBT if in_doubt else 0)
         return self._append(Kind.OPERATION, flags, store_id, operation.SerializeToString())
@@ -142,7 +142,7 @@ class Journal:
         less than THREAD_BYTES alone. Waits for room first. Raises: Full, Unreachable."""
         view = memoryview(data)
         assert not store_id or len(view) < THREAD_BYTES
-        await self.room(len(view))
+        await self.wait_for_space(len(view))
         if len(view) < THREAD_BYTES:
             kind, head = records.pack_write(ino, offset, time_ns, store_id)
             return self._append(kind, records.UNOWNED if unowned() else 0, head, view, data_bytes=len(view))
@@ -234,7 +234,7 @@ class Journal:
         """
         self.space.write_using_ballast(self.write_held)  # without a sync nothing is sent, and no segment is deleted
         for segment in await self._sync.run(self._segments):
-            self.space.shrunk(segment.end)
+            self.space.deleted(segment.end)
             self.space.allocate_ballast(len(self._live))
 
     @property
@@ -250,15 +250,15 @@ class Journal:
         return await self._sync.repair(self._segments)
 
     @property
-    def gains_by_sync(self) -> bool:
+    def has_retired_segments(self) -> bool:
         """Whether a sync would free space on the disk."""
         return bool(self._sync.settled)
 
     def fits(self, size_bytes: int) -> bool:
-        """Whether `room` returns at once."""
-        return (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_room(size_bytes)
+        """Whether `wait_for_space` returns at once."""
+        return (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_space(size_bytes)
 
-    async def room(self, size_bytes: int) -> None:
+    async def wait_for_space(self, size_bytes: int) -> None:
         """Wait until `size_bytes` more of data fit into the bound and MOST_RECORDS; 0: until a change of names does,
         which may exceed both. Raises: Full after the deadline."""
         if self.fits(size_bytes):
@@ -267,12 +267,12 @@ class Journal:
         self._observer.warning("journal.full", size_bytes=self.size_bytes, records=len(self._live), hint=hint)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.deadline_seconds
-        while not self._has_room(size_bytes):
+        while not self._has_space(size_bytes):
             left = deadline - loop.time()
             if self._active.end >= self.space.segment_bytes:  # as when the limit shrank: only older segments are freed
                 self._prepare()
                 self._drop_settled()
-            if self.gains_by_sync:
+            if self.has_retired_segments:
                 await self.sync()
                 continue
             if not self._live:
@@ -284,21 +284,21 @@ class Journal:
             if await self.compact():
                 continue
             try:
-                await asyncio.wait_for(self._freed.wait(), min(left, ROOM_LOOK_SECONDS))
+                await asyncio.wait_for(self._freed.wait(), min(left, SPACE_POLL_SECONDS))
             except TimeoutError:
                 continue  # others may have made room on the disk
 
-    def _has_room(self, size_bytes: int) -> bool:
-        fits = self.space.look(size_bytes)
+    def _has_space(self, size_bytes: int) -> bool:
+        fits = self.space.measure(size_bytes)
         if not size_bytes:  # a change of names takes little
-            return not self.space.far_over
+            return not self.space.over_hard_limit
         return fits and self._live.owned_count < MOST_RECORDS
 
-    async def make_room(self) -> None:
+    async def reclaim_space(self) -> None:
         """After an operation was refused: return when space was freed for it. Raises: Full, Unreachable."""
-        if self.space.far_over:
-            await self.room(0)
-        elif self.gains_by_sync:
+        if self.space.over_hard_limit:
+            await self.wait_for_space(0)
+        elif self.has_retired_segments:
             await self.sync()
         else:
             raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
@@ -306,18 +306,18 @@ class Journal:
     async def compact(self) -> bool:
         """Free the oldest segment by writing its live records again, where that is worth it; whether it was freed. To
         be repeated. Raises: Full, Unreachable, Corrupt (the disk); nothing is lost then."""
-        if self._compacting or len(self._segments) <= 1 or not self.space.mostly_over(self._live.size_bytes):
+        if self._compacting or len(self._segments) <= 1 or not self.space.is_worth_compacting(self._live.size_bytes):
             return False
         number, oldest = min(self._segments.items())
-        if not (seqs := self._live.keeping(number)):
+        if not (seqs := self._live.seqs_in(number)):
             return False
         places = {segment: segment.end for segment in self._live.segments_of(seqs)}
         self._compacting = True
         oldest.pins += 1  # until the copies are safe
         try:
-            for one in await self._in_thread(set(places), lambda: read_standing(places, seqs)):
+            for one in await self._in_thread(set(places), lambda: read_live_records(places, seqs)):
                 if one.seq in self._live:
-                    self._write_again(one)
+                    self._copy_forward(one)
                     await asyncio.sleep(0)  # others have their turn
             await self.sync()
         finally:
@@ -326,7 +326,7 @@ class Journal:
         self._drop_settled()
         return number not in self._segments
 
-    def _write_again(self, one: LiveRecord) -> None:
+    def _copy_forward(self, one: LiveRecord) -> None:
         flags, payload = self._live.rewritten.get(one.seq, (one.flags, one.payload))
         if self._live.is_disowned(one.seq):
             if not one.data_bytes:  # only data is read back
@@ -429,7 +429,7 @@ class Journal:
             if segment.live or segment.pins:
                 break
             self._sync.settled.append(self._segments.pop(number))
-            self.space.set_down(segment.end)
+            self.space.retire(segment.end)
             self._freed.set()
 
     def _new_segment(self, number: int, *first: Buffer) -> Segment:

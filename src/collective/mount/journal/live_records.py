@@ -90,7 +90,7 @@ class LiveRecords:
             raise NotFound("that data is not in the journal any more")
         return self._segments[place.data_number], place.position + skip
 
-    def keeping(self, number: int) -> Set[int]:
+    def seqs_in(self, number: int) -> Set[int]:
         """The seqs that a segment is kept for."""
         return {seq for seq, place in self._places.items() if number in (place.number, place.data_number)}
 
@@ -118,7 +118,7 @@ class LiveRecord:
     data_bytes: int = 0
 
 
-def read_standing(places: Mapping[Segment, int], seqs: Collection[int]) -> Sequence[LiveRecord]:
+def read_live_records(places: Mapping[Segment, int], seqs: Collection[int]) -> Sequence[LiveRecord]:
     """The records of these seqs, in order; `places` are the segments that they and their data stand in, and where each
     ended. Raises: Corrupt, Unreachable."""
     segments = {segment.number: segment for segment in places}
@@ -128,10 +128,10 @@ def read_standing(places: Mapping[Segment, int], seqs: Collection[int]) -> Seque
         for header, begin in segment.walk(end)
         if header.seq in seqs
     }
-    return [_standing(*last[seq], segments) for seq in sorted(last)]
+    return [_read_record(*last[seq], segments) for seq in sorted(last)]
 
 
-def _standing(segment: Segment, header: Header, begin: int, segments: Mapping[int, Segment]) -> LiveRecord:
+def _read_record(segment: Segment, header: Header, begin: int, segments: Mapping[int, Segment]) -> LiveRecord:
     payload = segment.read(begin, header.size_bytes)
     record = decode(header, payload, segment.number, begin)
     if not isinstance(record, WriteRecord):

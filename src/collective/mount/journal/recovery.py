@@ -162,7 +162,7 @@ class JournalSnapshot:
             view[:] = data[skip : skip + len(view)]
 
 
-def check_whole(segments: Mapping[int, tuple[Segment, int]]) -> None:
+def verify_segments(segments: Mapping[int, tuple[Segment, int]]) -> None:
     """Read segments that are in use, each up to an end, and what their records say of large data. Raises: Corrupt,
     Unreachable."""
     for number, (segment, end) in segments.items():
@@ -171,7 +171,7 @@ def check_whole(segments: Mapping[int, tuple[Segment, int]]) -> None:
             record = decode(header, payload, number, begin) if header.kind == Kind.WRITE_AT else None
             if isinstance(record, WriteRecord) and record.segment in segments:
                 source, _ = segments[record.segment]
-                if not source.blob_is_whole(record.position, record.size_bytes, record.blob_checksum):
+                if not source.blob_is_intact(record.position, record.size_bytes, record.blob_checksum):
                     raise Corrupt("data is torn")
             if read.end >= end:
                 break
@@ -184,7 +184,7 @@ def _cut_at_torn_blob(segments: list[Segment], scan: _Scan, observer: Observer) 
     by_number = {segment.number: segment for segment in segments}
     for record, segment, begin in scan.blobs:
         source = by_number.get(record.segment)
-        if source is not None and source.blob_is_whole(record.position, record.size_bytes, record.blob_checksum):
+        if source is not None and source.blob_is_intact(record.position, record.size_bytes, record.blob_checksum):
             continue
         observer.warning("journal.cut", segment=str(segment.path), position=begin, reason="data is torn")
         segment.end = begin

@@ -165,7 +165,7 @@ class Segment:
             yield header, position + HEADER_BYTES
             position += HEADER_BYTES + header.size_bytes
 
-    def blob_is_whole(self, position: int, size_bytes: int, expected: bytes) -> bool:
+    def blob_is_intact(self, position: int, size_bytes: int, expected: bytes) -> bool:
         """Whether a blob's data is what its write record says."""
         try:
             return checksum(self.read(position, size_bytes)) == expected

@@ -48,7 +48,7 @@ class JournalSettings:
         return free, min(self.reserve_bytes, int(total * self.reserve_share))
 
 
-class JournalRoom:
+class JournalSpace:
     """`total_bytes` of all segments, and whether more may come. What is set down (nothing of it counts, and its file
     goes with the next sync) takes room, and is no reason to hurry."""
 
@@ -58,7 +58,7 @@ class JournalRoom:
         self.total_bytes = total_bytes
         self._in_use_bytes = total_bytes  # without the segments that are set down
         self._set_limit(settings.bound_bytes)
-        self._until_look = 0
+        self._bytes_until_measure = 0
         self.node_reserve_bytes = 0
         """What nodes on the same disk leave free: they could not store what the journal took of that."""
 
@@ -102,26 +102,26 @@ class JournalRoom:
     def grown(self, size_bytes: int) -> None:
         self.total_bytes += size_bytes
         self._in_use_bytes += size_bytes
-        self._until_look -= size_bytes
+        self._bytes_until_measure -= size_bytes
 
-    def set_down(self, size_bytes: int) -> None:
+    def retire(self, size_bytes: int) -> None:
         self._in_use_bytes -= size_bytes
 
-    def shrunk(self, size_bytes: int) -> None:
+    def deleted(self, size_bytes: int) -> None:
         """What was set down is gone."""
         self.total_bytes -= size_bytes
 
     def fits(self, size_bytes: int) -> bool:
         """Whether so many more are within the bound, as far as is known; looks at the disk now and then."""
-        return self._until_look > 0 and self.total_bytes + size_bytes <= self._limit
+        return self._bytes_until_measure > 0 and self.total_bytes + size_bytes <= self._limit
 
-    def look(self, size_bytes: int) -> bool:
+    def measure(self, size_bytes: int) -> bool:
         """As `fits`, by what the disk has free now. The journal takes at most half of what that can give:
         on the disk of a node each byte must be stored once more before the journal lets it go."""
         free, reserve = self._settings.disk(self._folder)
         on_disk = self.total_bytes + free - max(reserve, self.node_reserve_bytes)
         self._set_limit(max(0, min(self._settings.bound_bytes, on_disk // 2)))
-        self._until_look = CHECK_EVERY_BYTES
+        self._bytes_until_measure = CHECK_EVERY_BYTES
         return self.total_bytes + size_bytes <= self._limit
 
     def _set_limit(self, size_bytes: int) -> None:
@@ -134,11 +134,11 @@ class JournalRoom:
         """Whether what is in it should be sent soon."""
         return self._in_use_bytes > self._limit // 2
 
-    def mostly_over(self, live_bytes: int) -> bool:
+    def is_worth_compacting(self, live_bytes: int) -> bool:
         """Whether it is half full while what counts in it is at most a quarter: writing that again frees more."""
         return self.half_full and live_bytes <= self._limit // 4
 
     @property
-    def far_over(self) -> bool:
+    def over_hard_limit(self) -> bool:
         """Even small changes must stop: they may pass the bound, which is the data's, by two segments."""
         return self._in_use_bytes > self._limit + 2 * self._settings.segment_bytes

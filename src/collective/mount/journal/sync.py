@@ -23,7 +23,7 @@ from pathlib import Path
 
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
-from collective.mount.journal.recovery import check_whole
+from collective.mount.journal.recovery import verify_segments
 from collective.mount.journal.segments import SYNC_FAILED, Segment, disk_failure
 
 REPAIR_SECONDS = 10.0  # between two attempts: each may write the whole journal
@@ -96,7 +96,7 @@ class SegmentSync:
                 probe.write(b"\n")
                 probe.flush()
                 os.fsync(probe.fileno())
-            check_whole(waiting)
+            verify_segments(waiting)
             for segment, _ in waiting.values():
                 segment.write_anew()
             _sync_segments([*waiting.values()], self._folder)

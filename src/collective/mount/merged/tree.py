@@ -72,7 +72,7 @@ class _Origin(NamedTuple):
     names: tuple[bytes, ...]
     ino: int
     owner: bytes
-    is_open: bool  # else its key has not come yet
+    is_readable: bool  # else its key has not come yet
 
 
 class _Listed(NamedTuple):
@@ -167,7 +167,7 @@ class MergedTree:
             return self._folder_node(ROOT_INO, [origin.ino for origin in self._origins() if not origin.names])
         if ino in self._open and self._open[ino] not in self._sources(ino):
             return _file_node(ino, self._reader.tree.get(self._open[ino]))
-        return self._shown(ino, self._entry_of(ino))
+        return self._node(ino, self._entry_of(ino))
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Whatever the case and Unicode form of the name: a media server keeps the spelling that it knows."""
@@ -194,7 +194,7 @@ class MergedTree:
     def _looked_up(self, parent_ino: int, key: bytes, entry: Entry) -> Node:
         ino = self._free_number(_number(parent_ino, key), entry)
         self._places[ino] = parent_ino, key
-        return self._shown(ino, entry)
+        return self._node(ino, entry)
 
     def parent(self, ino: int) -> int:
         return self._place(ino)[0] if ino != ROOT_INO else ROOT_INO
@@ -219,7 +219,7 @@ class MergedTree:
                     found.append((entry.name, _file_node(number, first)))
                     continue
                 try:
-                    found.append((entry.name, self._shown(number, entry, known)))
+                    found.append((entry.name, self._node(number, entry, known)))
                 except NotFound:  # replaced or removed since
                     with suppress(NotFound):
                         found.append((entry.name, self.lookup(ino, entry.name)))
@@ -367,9 +367,9 @@ class MergedTree:
                 await self._find(ino)
             counter = self.change_counter()
             known, plan = self._folders.get(ino), self._plan(ino)
-            if known is None or not self._is_right(known, plan, counter):
+            if known is None or not self._is_current(known, plan, counter):
                 reading = partial(self._read, plan, counter, pauses=True)
-                self._keep(ino, await asyncio.get_running_loop().run_in_executor(self._thread, reading))
+                self._cache(ino, await asyncio.get_running_loop().run_in_executor(self._thread, reading))
 
     def _folder(self, ino: int) -> _Folder:
         """Raises: NotFound, Refused."""
@@ -378,18 +378,18 @@ class MergedTree:
         if known is not None and known.counter == counter:
             return known
         plan = self._plan(ino)
-        if known is not None and (self._is_right(known, plan, counter) or known.is_large):
+        if known is not None and (self._is_current(known, plan, counter) or known.is_large):
             return known
-        return self._keep(ino, self._read(plan, counter))
+        return self._cache(ino, self._read(plan, counter))
 
-    def _is_right(self, known: _Folder, plan: _Plan, counter: int) -> bool:
+    def _is_current(self, known: _Folder, plan: _Plan, counter: int) -> bool:
         """Whether a folder is still as it was read. Sizes decide too, and change without the folder's date."""
         if known.plan != plan or not (known.is_large or len(plan.inos) == 1):
             return False
         known.counter = counter
         return True
 
-    def _keep(self, ino: int, folder: _Folder) -> _Folder:
+    def _cache(self, ino: int, folder: _Folder) -> _Folder:
         if (before := self._folders.get(ino)) is not None:
             self._forget(before, folder.entries)
             self._large_rereads += before.is_large
@@ -425,7 +425,7 @@ class MergedTree:
             paths = ", ".join(path.decode(errors="replace") for path, _ in self._paths)
             raise Refused(f"no DataStore at {paths} can be read from here", "see them: collective datastore list")
         for origin in origins:
-            if not origin.is_open and place[: len(origin.names)] == tuple(map(name_key, origin.names)):
+            if not origin.is_readable and place[: len(origin.names)] == tuple(map(name_key, origin.names)):
                 raise Refused(
                     f"the newer key of {origin.owner.decode()}'s DataStore has not come yet", "it is on its way"
                 )
@@ -441,7 +441,9 @@ class MergedTree:
 
     def _read(self, plan: _Plan, counter: int, *, pauses: bool = False) -> _Folder:
         """Read and compare the names; with `pauses` in a thread beside the event loop's. Raises: CollectiveError."""
-        ranks = {store.inode_prefix: (rank, _short(store)) for rank, store in enumerate(self._reader.datastores())}
+        ranks = {
+            store.inode_prefix: (rank, _short_owner(store)) for rank, store in enumerate(self._reader.datastores())
+        }
         sources: list[tuple[int, bytes, Sequence[Listed]]] = []
         for ino in plan.inos:
             rank, owner = ranks[ino >> NUMBER_BITS]
@@ -471,12 +473,12 @@ class MergedTree:
                     continue
                 if path_covers(path, store.path):
                     names = tuple(filter(None, store.path[len(path.rstrip(b"/")) :].split(b"/")))
-                    found.append(_Origin(names, top, _short(store), store.readable))
+                    found.append(_Origin(names, top, _short_owner(store), store.readable))
                 elif path_covers(store.path, path):
                     with suppress(NotFound, Refused):
                         below = path[len(store.path) :].strip(b"/").split(b"/")
                         inside = self._inside(top, below) if store.readable else top  # which may have the folder
-                        found.append(_Origin((), inside, _short(store), store.readable))
+                        found.append(_Origin((), inside, _short_owner(store), store.readable))
         self._leading = _names_leading_to(found)
         return found
 
@@ -536,7 +538,7 @@ class MergedTree:
         self._places.update(zip(numbers, zip(repeat(folder.plan.ino), keys), strict=False))
         return numbers, entries
 
-    def _shown(self, ino: int, entry: Entry, known: Mapping[int, Node] = NOTHING_KNOWN) -> Node:
+    def _node(self, ino: int, entry: Entry, known: Mapping[int, Node] = NOTHING_KNOWN) -> Node:
         """`known`: nodes that were read already. Raises: NotFound."""
         if entry.kind == stat.S_IFDIR:
             return self._folder_node(ino, entry.inos, known)
@@ -619,7 +621,7 @@ def _names_leading_to(origins: Sequence[_Origin]) -> dict[int, list[bytes]]:
     return found
 
 
-def _short(store: DataStore) -> bytes:
+def _short_owner(store: DataStore) -> bytes:
     """What people call its owner."""
     return store.owner.split(".")[0].encode()
 

@@ -1,4 +1,4 @@
-"""Flushes contents of changed files; a task for each brings it to a node (`FileFlusher._store`).
+"""Flushes contents of changed files; a task for each brings it to a node (`FileFlusher._upload`).
 
     asked for (a place in the queue) -> frozen -> uploaded, or inline -> flush or fill record -> sent -> settled
 
@@ -45,12 +45,12 @@ SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall ask
 
 
 class Settled(NamedTuple):
-    """The records that count no more, and the contents that the home's database shows with them. `has_surprises`: an
+    """The records that count no more, and the contents that the home's database shows with them. `has_unexpected`: an
     operation did not end as it was asked. `vacated`: (seq, parent, name) of the sources of cancelled renames."""
 
     seqs: list[int]
     arrived: Sequence[Flush] = ()
-    has_surprises: bool = False
+    has_unexpected: bool = False
     vacated: Sequence[tuple[int, int, bytes]] = ()
 
 
@@ -90,12 +90,12 @@ class FileFlusher:
         self._tasks: asyncio.TaskGroup | None = None
         self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
-        self._overdue: dict[int, list[int]] = {}
+        self._unsettled: dict[int, list[int]] = {}
         self.problems: dict[int, CollectiveError] = {}
         """What the last attempt to upload a file's content met, when trying again may not help; reported once."""
-        self.waiting: dict[int, CollectiveError] = {}
+        self.failures: dict[int, CollectiveError] = {}
         """Why contents are not sent, by ino, for as long as that is so."""
-        self._damaged: set[DirtyFile] = set()  # `waiting` for `retry_damaged`, with nothing under way
+        self._damaged: set[DirtyFile] = set()  # in `failures` for `retry_damaged`, with nothing under way
 
     # ------------------------------------------------------------ asking
 
@@ -104,48 +104,48 @@ class FileFlusher:
         `place`: the seq of the change that it comes after, when that is not the newest one."""
         if not _has_unsent(file, last=last):
             return
-        ahead = self._under_way.get(file.ino)
-        refusal = ahead.item.refusal if ahead is not None else None
-        problem = self.waiting[file.ino] if file in self._damaged else refusal
+        active = self._under_way.get(file.ino)
+        refusal = active.item.refusal if active is not None else None
+        problem = self.failures[file.ino] if file in self._damaged else refusal
         if problem is not None:
             self.problems[file.ino] = problem.bare()
             return
-        if ahead is None:
+        if active is None:
             file.mark()
             if not (last and file.may_complete_early and self._into_create(file)):
                 self._begin(self._queue_up(file, place, growing=growing, last=last))
             return
         if growing:
             return  # one at a time is what the writer can be slowed down to
-        if ahead.turn is not None:
-            ahead.turn.set()  # a program may wait for the result
-        if last and file.may_complete_early and self._amend(ahead, file):
+        if active.wakeup is not None:
+            active.wakeup.set()  # a program may wait for the result
+        if last and file.may_complete_early and self._amend(active, file):
             return
         has_changed = not file.is_marked
         file.mark()
-        if (asked := ahead.following) is None:
-            ahead.following = self._queue_up(file, place, growing=False, last=last)
+        if (asked := active.following) is None:
+            active.following = self._queue_up(file, place, growing=False, last=last)
             return
         asked.last = asked.last or last
         if has_changed and asked.item.ticket != asked.queue.schedule.last:
             asked.move_behind(self._journal.last_seq)
-            if file.ino in self.waiting:
+            if file.ino in self.failures:
                 asked.queue.let_pass(asked.item)
 
     def ask_before_close(self, file: DirtyFile) -> None:
         """As `ask`, of a file that is probably closed next. If it was written whole, its flush waits for that."""
-        ahead = self._under_way.get(file.ino)
-        if ahead is not None and ahead.covers(file):
+        active = self._under_way.get(file.ino)
+        if active is not None and active.covers(file):
             return
         self.ask(file)
-        if ahead is None and file.writers and not file.base_limit and (flush := self._under_way.get(file.ino)):
-            flush.turn = asyncio.Event()
+        if active is None and file.writers and not file.base_limit and (flush := self._under_way.get(file.ino)):
+            flush.wakeup = asyncio.Event()
 
     def _amend(self, flush: Flush, file: DirtyFile) -> bool:
         """The file is closed: have the flush under way send it complete, as it is now; whether that was possible. A
         second flush would hold the whole queue until the first is answered, which takes one batch for each file."""
         queue, number = flush.queue, file.ino & NUMBER_MASK
-        if flush.frozen is not None and flush.covers(file) and (flush.is_awaited or flush.is_final):
+        if flush.frozen is not None and flush.covers(file) and (flush.awaits_upload or flush.is_final):
             flush.last = True
             flush.frozen = file.frozen = flush.frozen._replace(provisional=False)
             return True
@@ -164,7 +164,7 @@ class FileFlusher:
         place = self._journal.last_seq if place is None else place
         flush = Flush(file, self._queue_of(file.store_id), QueuedChange([], None), place, growing, last)
         flush.queue_up()
-        if file.ino in self.waiting:
+        if file.ino in self.failures:
             flush.queue.let_pass(flush.item)
         return flush
 
@@ -177,13 +177,13 @@ class FileFlusher:
     def _forget_failure(self, file: DirtyFile) -> None:
         self._damaged.discard(file)
         self.problems.pop(file.ino, None)
-        self.waiting.pop(file.ino, None)
+        self.failures.pop(file.ino, None)
 
     def flushes_of(self, ino: int) -> list[Flush]:
         """The contents of a file that are on their way, in the order of sending: only the first may be uploading, the
         other waits until that was answered."""
-        ahead = self._under_way.get(ino)
-        return [flush for flush in (ahead, ahead and ahead.following) if flush is not None]
+        active = self._under_way.get(ino)
+        return [flush for flush in (active, active and active.following) if flush is not None]
 
     def overtakable(self, queue: StoreQueue) -> list[int]:
         """The tickets of second contents that the next batch may overtake; others see the complete first ones
@@ -213,17 +213,17 @@ class FileFlusher:
     def _first_not_stalled(self, queue: StoreQueue, late_upto: int) -> int:
         tickets: list[int] = []
         for ino, flush in self._under_way.items():
-            if flush.queue is not queue or not flush.is_awaited:
+            if flush.queue is not queue or not flush.awaits_upload:
                 continue
             places = [one.item.ticket for one in self.flushes_of(ino)]
             flush.is_late = flush.is_late or min(places) <= late_upto
-            if flush.is_late or isinstance(self.waiting.get(ino), Full):
+            if flush.is_late or isinstance(self.failures.get(ino), Full):
                 tickets += places
         return queue.schedule.first_independent(tickets)
 
     def progress(self, queue: StoreQueue, upto: int) -> tuple[int, int]:
         """A value that changes while anything up to the ticket `upto` is committed or uploaded; retries aside."""
-        healthy = (one for ino, one in self._under_way.items() if ino not in self.waiting and not one.refusals)
+        healthy = (one for ino, one in self._under_way.items() if ino not in self.failures and not one.refusals)
         reads = sum(one.reads for one in healthy if one.queue is queue and one.item.ticket <= upto)
         return sum(ticket <= upto for ticket in queue.all_tickets()), reads
 
@@ -233,25 +233,25 @@ class FileFlusher:
 
     def is_sending(self) -> bool:
         """Whether a content is being sent and nothing prevents it."""
-        return any(ino not in self.waiting for ino in self._under_way)
+        return any(ino not in self.failures for ino in self._under_way)
 
     def is_uploading(self, queue: StoreQueue) -> bool:
         """Whether the queue waits for an upload that has not failed."""
-        flushes = (flush for ino, flush in self._under_way.items() if ino not in self.waiting)
-        return any(flush.queue is queue and flush.is_awaited for flush in flushes)
+        flushes = (flush for ino, flush in self._under_way.items() if ino not in self.failures)
+        return any(flush.queue is queue and flush.awaits_upload for flush in flushes)
 
     def drop(self, file: DirtyFile) -> list[int]:
         """Cancel the file's flushes that are still to be uploaded. Disowns and returns its `records_of`."""
         records = self.records_of(file)
         self._forget_failure(file)
         self._journal.disown(records)
-        if awaited := [one for one in self.flushes_of(file.ino) if one.is_awaited]:
+        if awaited := [one for one in self.flushes_of(file.ino) if one.awaits_upload]:
             self.cancel_names(awaited[0].queue, file.ino, awaited[0].item.ticket)
         if (flush := self._under_way.get(file.ino)) is not None:
             flush.drop_following()
-            if flush.is_awaited or flush.item.refusal is not None:
+            if flush.awaits_upload or flush.item.refusal is not None:
                 del self._under_way[file.ino]
-            if flush.is_awaited:
+            if flush.awaits_upload:
                 flush.cancel_upload()
                 flush.drop()
         return records
@@ -271,9 +271,9 @@ class FileFlusher:
             return [seq for seq in file.records if seq > flush.frozen.upto]
         return [*file.records, file.base_seq]
 
-    def take_overdue(self, ino: int) -> list[int]:
+    def take_unsettled(self, ino: int) -> list[int]:
         """The records that wait for the file's next base record, which a full disk has delayed."""
-        return self._overdue.pop(ino, [])
+        return self._unsettled.pop(ino, [])
 
     # ------------------------------------------------------------ beginning
 
@@ -333,7 +333,7 @@ class FileFlusher:
     def _start(self, flush: Flush) -> None:
         if self._tasks is None or flush.item.change is not None:
             return  # `run` does it; or nothing is to be uploaded
-        way = self._store(flush)
+        way = self._upload(flush)
         try:
             flush.task = self._tasks.create_task(way)
         except RuntimeError:  # another one met what none may meet: the mount ends, and the next one sends this
@@ -357,11 +357,11 @@ class FileFlusher:
             flush = self._journalled.pop(item, None)
             if item.refusal is not None:
                 if flush is None:
-                    queue.leave(item, item.refusal)
+                    queue.reject(item, item.refusal)
                 else:
-                    self._not_taken(flush, item.refusal)
+                    self._reject(flush, item.refusal)
                 continue
-            if not item.operation_seq and not item.is_surprise:
+            if not item.operation_seq and not item.is_unexpected:
                 self.update_preconditions(queue, item)
             if flush is not None:
                 seqs += self._settle(flush)
@@ -371,7 +371,7 @@ class FileFlusher:
             if item.vacated is not None:
                 vacated.append((item.operation_seq, *item.vacated))
                 self._journal.settle([item.operation_seq])
-        return Settled(seqs, arrived, any(item.is_surprise for item in batch), vacated)
+        return Settled(seqs, arrived, any(item.is_unexpected for item in batch), vacated)
 
     def update_preconditions(self, queue: StoreQueue, committed: QueuedChange) -> None:
         """Make the queued removals of a file expect the content that this mount has committed to it."""
@@ -381,7 +381,7 @@ class FileFlusher:
             item.operation.expectations.append(expectation_of(change.inode, change.content))
             self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=item.in_doubt)
 
-    async def _store(self, flush: Flush) -> None:
+    async def _upload(self, flush: Flush) -> None:
         """Upload the content, journal its operation and give that to the queue; tried again until it works."""
         frozen = flush.frozen
         assert frozen is not None
@@ -393,16 +393,16 @@ class FileFlusher:
             earlier, cause = cause, None
             try:
                 change = await self._uploads.operation_for(frozen, is_stored=flush.is_stored, on_read=flush.count_read)
-                if flush.turn is not None and not pause:
-                    await is_set_within(flush.turn, CLOSE_SECONDS)
+                if flush.wakeup is not None and not pause:
+                    await is_set_within(flush.wakeup, CLOSE_SECONDS)
                 flush.check_not_cancelled()
-                self._ready(flush, change)
+                self._journal_operation(flush, change)
             except CollectiveError as error:
                 flush.check_not_cancelled()
                 cause = cause_of(frozen.store_id, error, frozen.size_bytes)
-                if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
+                if frozen.ino not in self.failures and cause not in self._retries:  # not for each attempt or file
                     self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
-                self._cannot_store(flush, error.bare())
+                self._upload_failed(flush, error.bare())
                 if isinstance(error, DamagedBase):
                     self._set_aside(flush)
                     return
@@ -410,8 +410,8 @@ class FileFlusher:
                 self._retries.release(earlier)
             if cause is not None:
                 pause = min(max(FIRST_PAUSE_SECONDS, pause * 2), LAST_PAUSE_SECONDS)
-                flush.turn = asyncio.Event()
-                await self._retries.wait(cause, flush.turn, pause)
+                flush.wakeup = asyncio.Event()
+                await self._retries.wait(cause, flush.wakeup, pause)
         self._forget_failure(flush.file)
 
     def _set_aside(self, flush: Flush) -> None:
@@ -427,17 +427,17 @@ class FileFlusher:
         if flush.following is not None:
             self._begin(flush.following)
 
-    def _cannot_store(self, flush: Flush, error: CollectiveError) -> None:
+    def _upload_failed(self, flush: Flush, error: CollectiveError) -> None:
         """Not now: others go on past it."""
         ino = flush.file.ino
-        self.waiting[ino] = error
-        for waiting in self.flushes_of(ino):
-            waiting.queue.let_pass(waiting.item)
+        self.failures[ino] = error
+        for failed in self.flushes_of(ino):
+            failed.queue.let_pass(failed.item)
         if not isinstance(error, Unreachable):
             self.problems[ino] = error
         flush.queue.wake()
 
-    def _ready(self, flush: Flush, change: submit_pb2.StagedOperation) -> None:
+    def _journal_operation(self, flush: Flush, change: submit_pb2.StagedOperation) -> None:
         """The operation is complete: journal it, then give it to the queue. Raises: Full, Unreachable (disk)."""
         frozen = flush.frozen
         assert frozen is not None
@@ -479,17 +479,17 @@ class FileFlusher:
             flush.refusals += 1
             if flush.refusals > 1:
                 reason = "the coordinator does not find the uploaded chunks"
-                self._cannot_store(flush, Unreachable(reason, "look at the nodes in `collective status`"))
+                self._upload_failed(flush, Unreachable(reason, "look at the nodes in `collective status`"))
             self._start(flush)
 
-    def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
+    def _reject(self, flush: Flush, error: CollectiveError) -> None:
         """The content stays under way: reported at fsync, sent by the next mount."""
         if flush.file.unowned and isinstance(error, Conflict):  # its bytes are nowhere
             self._journal.settle(flush.item.seqs)
         else:
-            flush.queue.leave(flush.item, error)
+            flush.queue.reject(flush.item, error)
         if flush.file.unowned:
-            self._over(flush)
+            self._finish(flush)
             return
         self.problems[flush.file.ino] = error.bare()
         flush.drop_following()
@@ -497,23 +497,27 @@ class FileFlusher:
     def _settle(self, flush: Flush) -> list[int]:
         """The home's database has the content, which is the file's base now. Returns the records to be settled."""
         file = flush.file
-        gone = [*file.settle(content_in(file.store_id, flush.content)), *flush.item.seqs, *self.take_overdue(file.ino)]
+        gone = [
+            *file.settle(content_in(file.store_id, flush.content)),
+            *flush.item.seqs,
+            *self.take_unsettled(file.ino),
+        ]
         try:
             base_seq = self._journal.hold_base(file.to_record()) if file.dirty and not file.unowned else 0
         except CollectiveError as error:
             # what is known of the old base stays whole until the new one is written down
             self._observer.warning("replay.base_waits", reason=error.message)
-            self._overdue[file.ino], gone = gone, []
+            self._unsettled[file.ino], gone = gone, []
         else:
             if file.base_seq > 0:
                 gone.append(file.base_seq)
             file.base_seq = base_seq
-        self._over(flush)
+        self._finish(flush)
         return gone
 
-    def _over(self, flush: Flush) -> None:
+    def _finish(self, flush: Flush) -> None:
         file = flush.file
-        self.waiting.pop(file.ino, None)
+        self.failures.pop(file.ino, None)
         del self._under_way[file.ino]
         if file.frozen is not None:
             file.thaw()
@@ -544,7 +548,7 @@ class FileFlusher:
 
     def changed(self, file: DirtyFile, seq: int) -> None:
         """A write is journalled as `seq` (0: it is not). Raises: Full, Unreachable (the disk)."""
-        if not file.base_limit and isinstance(self.waiting.get(file.ino), DamagedBase):
+        if not file.base_limit and isinstance(self.failures.get(file.ino), DamagedBase):
             self._forget_failure(file)  # it was emptied
         if file.unowned:
             if seq and self._dirty.get(file.ino) is not file:  # it was forgotten meanwhile

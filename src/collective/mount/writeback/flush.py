@@ -28,7 +28,7 @@ class Flush:
     is_stored: bool = False  # the library has the content as a provisional one, which only becomes final
     following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
-    turn: asyncio.Event | None = None  # ends its wait: for a retry, or for the close that follows an fsync
+    wakeup: asyncio.Event | None = None  # ends its wait: for a retry, or for the close that follows an fsync
     refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
@@ -39,7 +39,7 @@ class Flush:
         self.queue.uploads_hang = False
 
     @property
-    def is_awaited(self) -> bool:
+    def awaits_upload(self) -> bool:
         """Whether the content is still to be uploaded."""
         return self.item.change is None and not self.dropped
 
@@ -51,7 +51,7 @@ class Flush:
     @property
     def is_needed(self) -> bool:
         """Of a file that the newest change removes: whether a change before that may lead others to this content."""
-        return self.is_awaited and self.is_final and self.item.ticket < self.queue.schedule.last - 1
+        return self.awaits_upload and self.is_final and self.item.ticket < self.queue.schedule.last - 1
 
     @property
     def is_in_create(self) -> bool:
@@ -66,7 +66,7 @@ class Flush:
 
     def covers(self, file: DirtyFile) -> bool:
         """Whether it alone sends all changes of the file, before whatever is queued next."""
-        is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
+        is_ahead = self.queue.schedule.holds(self.item.ticket) if self.awaits_upload else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
 
     def cancel_upload(self) -> None:

@@ -36,7 +36,7 @@ from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, Di
 from collective.mount.writeback.file_flushes import FileFlusher, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
-from collective.mount.writeback.recovery import is_empty, keeps_name, take_up
+from collective.mount.writeback.recovery import is_empty, keeps_name, requeue_journal
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
@@ -75,16 +75,18 @@ class WriteBack:
     _clock: Clock
     _observer: Observer
     _on_settled: Callable[[Settled], None]  # gets what the home's own database shows from now on
-    _may_rest: Callable[[bytes], bool]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
+    _may_defer: Callable[
+        [bytes], bool
+    ]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
     _library: Reader
 
     def __post_init__(self) -> None:
-        self._pace = UploadPacer(self._needs_room)
-        self._timing = timing = SendTiming(self._may_rest)
+        self._pace = UploadPacer(self._needs_space)
+        self._timing = timing = SendTiming(self._may_defer)
         self._uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author, self._clock)
         is_committed = self._library.has_change
-        self._contents = FileFlusher(
+        self._flusher = FileFlusher(
             self.journal, self.dirty, self._uploads, timing, self._clock, self._observer, self._queue, is_committed
         )
         self._queues: dict[bytes, StoreQueue] = {}
@@ -96,7 +98,7 @@ class WriteBack:
         self._tasks: list[asyncio.Task[None]] = []
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
-        self.journal.on_pressure = self._relieve
+        self.journal.on_pressure = self._relieve_pressure
 
     @property
     def trouble(self) -> str:
@@ -105,16 +107,16 @@ class WriteBack:
         if self.journal.failure is not None:
             return f"nothing can be written until the disk works again: {self.journal.failure.message}"
         queues = self._queues.values()
-        left = [error for queue in queues for _, error in queue.left]
+        left = [error for queue in queues for _, error in queue.rejected]
         failing = [queue.failure for queue in queues if queue.failure is not None]
-        return next((error.message for error in (*left, *self._contents.waiting.values(), *failing)), "")
+        return next((error.message for error in (*left, *self._flusher.failures.values(), *failing)), "")
 
     def unsent(self) -> Iterator[UnsentChange]:
         """What the library does not show yet, contents first."""
         hung = self._uploads.hung()
         for file in self.dirty:
             if file.dirty and not self._is_removed(file):
-                failure = self._contents.waiting.get(file.ino) or hung.get(file.ino)
+                failure = self._flusher.failures.get(file.ino) or hung.get(file.ino)
                 yield UnsentChange(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
         for store_id, queue in self._queues.items():
             for operation, failure in queue.unsent():
@@ -125,7 +127,7 @@ class WriteBack:
     async def __aenter__(self) -> WriteBack:
         self._group = asyncio.TaskGroup()
         await self._group.__aenter__()
-        self._tasks = [self._group.create_task(self._contents.run()), self._group.create_task(self._tick_on())]
+        self._tasks = [self._group.create_task(self._flusher.run()), self._group.create_task(self._tick_forever())]
         for queue in self._queues.values():
             self._tasks.append(self._group.create_task(queue.run()))
         return self
@@ -142,7 +144,7 @@ class WriteBack:
     def recover(self) -> Sequence[OperationRecord]:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
         answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
-        operations = take_up(self.journal, self._library, self.dirty, self._contents, self._queue)
+        operations = requeue_journal(self.journal, self._library, self.dirty, self._flusher, self._queue)
         creates = {(one.store_id, one.operation.create.inode): one.operation for one in operations}
         removals = {(one.store_id, unlinked_by(one.operation)): one.seq for one in operations}
         expecting = {
@@ -187,13 +189,13 @@ class WriteBack:
             queue.creates[operation.create.inode] = item
             item.takes_content = not in_doubt
         else:
-            self._also_changes_content(store_id, operation)
+            self._apply_to_unsent_content(store_id, operation)
         return seq
 
     def queued_removal(self, store_id: bytes, place: tuple[int, bytes]) -> feed_pb2.TreeOperation | None:
         return self._queue(store_id).last_removal(place)
 
-    def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+    def _apply_to_unsent_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
@@ -209,7 +211,7 @@ class WriteBack:
         file.time_ns = max(file.time_ns, operation.time_nanoseconds)  # its content must not set the ctime back
         if attributes.HasField("mtime_nanoseconds"):
             file.mtime_ns = attributes.mtime_nanoseconds
-            self._contents.renew_base(file)
+            self._flusher.renew_base(file)
         file.times_set()
 
     async def write(self, file: DirtyFile, offset: int, data: bytes | memoryview, time_ns: int) -> None:
@@ -222,11 +224,13 @@ class WriteBack:
         seq = 0
         try:
             if not file.unowned and not self.dirty.need.fits(file.chunks.more_for(offset, len(data))):
-                await self.room_at_nodes(partial(file.chunks.more_for, offset, len(data)))
-            await self.journal.room(len(data))  # now, so that what the file lies on is still true when that is written
+                await self.wait_for_node_space(partial(file.chunks.more_for, offset, len(data)))
+            await self.journal.wait_for_space(
+                len(data)
+            )  # now, so that what the file lies on is still true when that is written
             first = len(data) < THREAD_BYTES and file.is_blank
             if not first:
-                self._contents.need_base(file)
+                self._flusher.need_base(file)
             seq = await self.journal.append_write(
                 file.ino, offset, data, time_ns, unowned=lambda: file.unowned, store_id=file.store_id if first else b""
             )
@@ -235,7 +239,7 @@ class WriteBack:
                 file.base_seq = IN_FIRST_WRITE
         finally:
             file.busy -= 1
-            self._contents.changed(file, seq)
+            self._flusher.changed(file, seq)
         if file.unowned:  # nothing of it is sent, and it may have been discarded meanwhile
             return
         self.dirty.touch(file, self._clock.monotonic())
@@ -246,24 +250,24 @@ class WriteBack:
             gathered = GATHERED_MOST_BYTES  # else others would see the file in the middle of a change
         if file.unsent_bytes >= gathered:
             if self.journal.space.half_full or not self._timing.is_wasteful_download(file, file.touched):
-                self._contents.ask(file, growing=True)
+                self._flusher.ask(file, growing=True)
         elif self._timing.is_due_while_growing(file, file.touched) and self._transaction_journal(file) is None:
-            self._contents.ask(file, growing=file.has_filled_chunk)
+            self._flusher.ask(file, growing=file.has_filled_chunk)
 
-    async def room_at_nodes(self, more: Callable[[], int]) -> None:
+    async def wait_for_node_space(self, more: Callable[[], int]) -> None:
         """Return when `more()` bytes fit at the nodes. Raises: Full."""
-        await self.dirty.need.room(more, self._contents.is_sending)
+        await self.dirty.need.wait_for_space(more, self._flusher.is_sending)
 
     def truncate(self, file: DirtyFile, size_bytes: int, time_ns: int) -> None:
         """A new size, in the journal when this returns. Raises: Full, Unreachable (the disk)."""
         seq = 0
         try:
-            self._contents.need_base(file)
+            self._flusher.need_base(file)
             seq = self.journal.append_truncate(file.ino, size_bytes, time_ns, unowned=file.unowned)
             self.journal.settle(file.supersede(size_bytes))
             file.truncated(seq, size_bytes, time_ns)
         finally:
-            self._contents.changed(file, seq)
+            self._flusher.changed(file, seq)
         self.dirty.touch(file, self._clock.monotonic())
 
     # ------------------------------------------------------------ the life of files
@@ -292,10 +296,10 @@ class WriteBack:
             return  # it is removed in a moment, or left behind by a program that died
         journal = self._transaction_journal(file)
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
-            self._contents.ask(file, last=True)
+            self._flusher.ask(file, last=True)
         self._timing.closed(ino)
         if journal is not None:
-            self._contents.ask(journal, last=True)  # with it others can repair the database
+            self._flusher.ask(journal, last=True)  # with it others can repair the database
 
     def _transaction_journal(self, file: DirtyFile) -> DirtyFile | None:
         """The rollback journal or log of a database that is in the middle of a transaction."""
@@ -308,7 +312,7 @@ class WriteBack:
             return
         file.may_be_complete = True
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
-            self._contents.ask_before_close(file)
+            self._flusher.ask_before_close(file)
 
     def closing(self, ino: int) -> None:
         """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its
@@ -324,7 +328,7 @@ class WriteBack:
             if file is None or file.for_recovery or self._transaction_journal(file) is not None:
                 continue
             if self._timing.is_due(file, self._clock.monotonic(), is_closed=True):
-                self._contents.ask_before_close(file)
+                self._flusher.ask_before_close(file)
 
     def released(self, ino: int) -> None:
         """No program has the file open any more."""
@@ -332,13 +336,13 @@ class WriteBack:
         if (file := self.dirty.get(ino)) is not None and file.unowned:
             self.forget(ino)
 
-    def end_rest(self, ino: int) -> None:
+    def end_deferral(self, ino: int) -> None:
         """What is changed next comes after the content of a closed file. An open one goes at its next pause."""
         if (file := self.dirty.get(ino)) is None:
             return
         file.may_be_complete = True
         if not file.writers and file.unsent_since < math.inf:
-            self._contents.ask(file, last=True)
+            self._flusher.ask(file, last=True)
 
     def content_at_removal(self, file: DirtyFile) -> feed_pb2.Content | None:
         """What the library will have from this mount if the file is removed now and its upload is cancelled. None of
@@ -346,7 +350,7 @@ class WriteBack:
         if self.is_new(file.store_id, file.ino & NUMBER_MASK):
             return None
         content, is_complete = file.base.to_content(), not file.provisional
-        for flush in self._contents.flushes_of(file.ino):
+        for flush in self._flusher.flushes_of(file.ino):
             if flush.item.change is not None and flush.item.refusal is None:
                 content, is_complete = flush.content, flush.is_final
             elif flush.item.ticket < flush.queue.schedule.last and not (is_complete and content.size_bytes):
@@ -367,7 +371,7 @@ class WriteBack:
         if (file := self.dirty.get(ino)) is not None and not file.unowned:
             file.unowned = True
             file.chunks.count_in(None)
-            self._drop_soon(file, self._contents.drop)
+            self._drop_soon(file, self._flusher.drop)
 
     def forget(self, ino: int) -> None:
         """The file is gone, and no program has it open: what is not sent is dropped."""
@@ -387,8 +391,8 @@ class WriteBack:
         number = file.ino & NUMBER_MASK
         operations = self._queue(file.store_id).operations_on(number)
         if number not in map(named_by, operations):
-            self.journal.disown(self._contents.records_of(file))
-        flushes = self._contents.flushes_of(file.ino)
+            self.journal.disown(self._flusher.records_of(file))
+        flushes = self._flusher.flushes_of(file.ino)
         if flushes and flushes[-1].is_needed and file.is_marked and not file.writers and self._may_finish(file):
             seconds = REMOVED_SECONDS if file.size_bytes > SMALL_BYTES else REMOVED_SMALL_SECONDS
             self._removed[file] = (asyncio.get_running_loop().time() + seconds, drop)
@@ -401,8 +405,8 @@ class WriteBack:
     def _may_finish(self, file: DirtyFile) -> bool:
         """Whether a removed file's upload works, takes no scarce space, and is still of use: once later changes have
         passed it, it only delays the removal."""
-        flushes = self._contents.flushes_of(file.ino)
-        if not flushes or file.ino in self._contents.waiting or self.dirty.need.is_scarce():
+        flushes = self._flusher.flushes_of(file.ino)
+        if not flushes or file.ino in self._flusher.failures or self.dirty.need.is_scarce():
             return False
         queue, number = flushes[-1].queue, file.ino & NUMBER_MASK
         is_replaced = any(one.rename.replaced_inode == number for one in queue.operations_on(number))
@@ -421,7 +425,7 @@ class WriteBack:
         """Drop the file's unsent content."""
         file.unowned = True
         self.dirty.drop(file)
-        self._settled(Settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)]))
+        self._settled(Settled([*self._flusher.drop(file), *self._flusher.take_unsettled(file.ino)]))
 
     def abandon(self, file: DirtyFile) -> None:
         """As `discard`, and journalled at once: no removal says so after a crash."""
@@ -430,12 +434,12 @@ class WriteBack:
 
     def failing(self) -> list[tuple[DirtyFile, CollectiveError]]:
         """The files whose last upload failed, and why."""
-        waiting = self._contents.waiting
+        waiting = self._flusher.failures
         return [(file, waiting[file.ino]) for file in self.dirty if file.ino in waiting] if waiting else []
 
     def raise_problem(self, ino: int) -> None:
         """Raise the error of the file's last attempt to send (Full, Refused, …), once. The content is still retried."""
-        if (problem := self._contents.problems.pop(ino, None)) is not None:
+        if (problem := self._flusher.problems.pop(ino, None)) is not None:
             raise problem
 
     # ------------------------------------------------------------ waiting
@@ -462,11 +466,11 @@ class WriteBack:
             self.raise_problem(ino)
             if not patient:
                 queue.check_sending()
-                if (failure := self._contents.waiting.get(ino)) is not None:
+                if (failure := self._flusher.failures.get(ino)) is not None:
                     raise failure
 
         if (file := self.dirty.get(ino)) is not None:
-            self._contents.ask(file)
+            self._flusher.ask(file)
         upto = self.journal.last_seq
         while tickets := queue.schedule.concerning(Keys((ino & NUMBER_MASK,))):
             await queue.finished(tickets, check)
@@ -481,9 +485,9 @@ class WriteBack:
         """
         if (queue := self._queues.get(store_id)) is not None:
             concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
-            await self._finished_unless_stalled(queue, concerned, is_patient=False)
+            await self._finished_unless_stalled(queue, concerned, patient=False)
             while removals := queue.removals_of(operation.link.inode):  # cancellation may move one during the wait
-                await self._finished_unless_stalled(queue, removals, is_patient=False)
+                await self._finished_unless_stalled(queue, removals, patient=False)
 
     def expedite_dependencies(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> bool:
         """Let the queued changes that `operation` depends on pass earlier uploads; whether there are any."""
@@ -509,29 +513,29 @@ class WriteBack:
                 self._removed[file] = (0.0, self._removed[file][1])  # its upload ends at the next tick
                 tickets = queue.schedule.concerning(Keys((inode,)))  # the removal would take what is written next
             with suppress(Unreachable):
-                await self._finished_unless_stalled(queue, tickets, is_patient=True)
+                await self._finished_unless_stalled(queue, tickets, patient=True)
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self.dirty.find(store_id, inode)) is not None and not self._is_removed(file):
-                    self._contents.ask(file, last=True)
+                    self._flusher.ask(file, last=True)
                     try:
                         await self.flush(store_id, file.ino)
                     except CollectiveError as error:
-                        self._contents.problems[file.ino] = error.bare()  # for the writer's next fsync
+                        self._flusher.problems[file.ino] = error.bare()  # for the writer's next fsync
                         raise
                     await asyncio.sleep(BUSY_SECONDS)
         except (CollectiveError, TimeoutError) as error:
             self._observer.warning("replay.content_not_given_up", reason=str(error))
 
-    async def _finished_unless_stalled(self, queue: StoreQueue, tickets: Sequence[int], *, is_patient: bool) -> None:
-        """Raises: Unreachable when they wait for a stalled upload; unless `is_patient`, also when sending fails."""
+    async def _finished_unless_stalled(self, queue: StoreQueue, tickets: Sequence[int], *, patient: bool) -> None:
+        """Raises: Unreachable when they wait for a stalled upload; unless `patient`, also when sending fails."""
         now = asyncio.get_running_loop().time
         deadline = now() + UPLOAD_SECONDS
 
         def check() -> None:
-            if not is_patient:
+            if not patient:
                 queue.check_sending()
-            if self._contents.is_stalled(queue, max(tickets), is_late=now() >= deadline):
+            if self._flusher.is_stalled(queue, max(tickets), is_late=now() >= deadline):
                 raise Unreachable("an earlier change waits for its upload", "see `collective pending`")
 
         await queue.finished(tickets, check)
@@ -546,14 +550,16 @@ class WriteBack:
             files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_content(file.ino)]
             if not request.awaits_uploads:
                 files = [file for file in files if not file.for_recovery]
-            elif any(file.for_recovery and not self._timing.is_over(file, self._clock.monotonic()) for file in files):
+            elif any(
+                file.for_recovery and not self._timing.is_due_at_tick(file, self._clock.monotonic()) for file in files
+            ):
                 await asyncio.sleep(TICK_SECONDS)  # its program may be about to remove it, and so to commit
                 continue
             due = [file for file in files if request.open_files or not file.writers]
             for file in due:
-                if file.unsent_since < math.inf or not self._contents.is_under_way(file.ino):
-                    self._contents.ask(file, last=not file.writers)
-            flushes = [flush for file in files for flush in self._contents.flushes_of(file.ino)]
+                if file.unsent_since < math.inf or not self._flusher.is_under_way(file.ino):
+                    self._flusher.ask(file, last=not file.writers)
+            flushes = [flush for file in files for flush in self._flusher.flushes_of(file.ino)]
             for store_id, queue in self._queues.items():
                 tickets = scope.tickets(store_id, queue, last_tickets.get(store_id, 0))
                 tickets += [
@@ -570,7 +576,7 @@ class WriteBack:
             elif request.awaits_backlog:
                 await self._finished_while_progressing(queue, tickets)
             else:
-                await self._finished_unless_stalled(queue, tickets, is_patient=True)
+                await self._finished_unless_stalled(queue, tickets, patient=True)
 
     def _was_saved(self, file: DirtyFile, upto: int) -> bool:
         """Whether a file that the library has was changed up to the journal's record `upto`, and that is to be sent."""
@@ -588,8 +594,8 @@ class WriteBack:
 
         def check() -> None:
             nonlocal worked_at
-            is_stuck = queue.failure is not None or (queue.is_idle and not self._contents.is_uploading(queue))
-            if not is_stuck and self._contents.waiting.keys().isdisjoint(inos):
+            is_stuck = queue.failure is not None or (queue.is_idle and not self._flusher.is_uploading(queue))
+            if not is_stuck and self._flusher.failures.keys().isdisjoint(inos):
                 worked_at = now()
             elif now() >= worked_at + UPLOAD_SECONDS:
                 raise Unreachable(self.trouble or "an earlier change waits for its upload")
@@ -600,16 +606,16 @@ class WriteBack:
         """Raises: Unreachable when nothing up to these tickets makes progress. While uploads fail or hang it is as
         quick as `_finished_unless_stalled`."""
         now, upto = asyncio.get_running_loop().time, max(tickets)
-        seen, progressed_at = self._contents.progress(queue, upto), now()
+        seen, progressed_at = self._flusher.progress(queue, upto), now()
 
         def check() -> None:
             nonlocal seen, progressed_at
-            if now() >= progressed_at + TICK_SECONDS and (progress := self._contents.progress(queue, upto)) != seen:
+            if now() >= progressed_at + TICK_SECONDS and (progress := self._flusher.progress(queue, upto)) != seen:
                 seen, progressed_at = progress, now()
             is_late, is_over = now() >= progressed_at + UPLOAD_SECONDS, now() >= progressed_at + STALL_SECONDS
             queue.uploads_hang |= is_over
-            has_trouble = queue.uploads_hang or self._contents.waiting
-            if (has_trouble and self._contents.is_stalled(queue, upto, is_late=is_late)) or is_over:
+            has_trouble = queue.uploads_hang or self._flusher.failures
+            if (has_trouble and self._flusher.is_stalled(queue, upto, is_late=is_late)) or is_over:
                 raise Unreachable(self.trouble or "an earlier change waits for its upload")
 
         await queue.finished(tickets, check)
@@ -625,18 +631,18 @@ class WriteBack:
         """Send everything, open files as they stand, and return when all of it is settled."""
         while len(self.dirty) or self._queued_count():
             for file in self.dirty:
-                if not self._contents.is_under_way(file.ino):
-                    self._contents.ask(file, last=not file.writers)
+                if not self._flusher.is_under_way(file.ino):
+                    self._flusher.ask(file, last=not file.writers)
             if not self._queued_count():
                 return  # what is left is open or damaged, and sent as far as it goes
             for queue in list(self._queues.values()):
-                await queue.finished(queue.all_tickets(), is_patient=True)
+                await queue.finished(queue.all_tickets(), keeps_order=True)
 
     # ------------------------------------------------------------ the work
 
-    async def _tick_on(self) -> None:
+    async def _tick_forever(self) -> None:
         while True:
-            is_idle = not (self.journal.unsettled_count or self.journal.gains_by_sync or self.journal.failure)
+            is_idle = not (self.journal.unsettled_count or self.journal.has_retired_segments or self.journal.failure)
             await self.journal.pauses.next(TICK_SECONDS, idle=is_idle)
             await self.tick(self._clock.monotonic())
 
@@ -647,22 +653,22 @@ class WriteBack:
         unsent = [file for file in self.dirty if file.records]
         open_files = sum(1 for file in unsent if file.writers)
         for file in unsent:
-            if self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now, open_files):
+            if self._flusher.is_under_way(file.ino) or not self._timing.is_due_at_tick(file, now, open_files):
                 continue
             if not file.writers or self._transaction_journal(file) is None:
-                self._contents.ask(file, last=not file.writers)
-        self._timing.tidy(now)
+                self._flusher.ask(file, last=not file.writers)
+        self._timing.expire(now)
         self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)
         if self.journal.unsettled_count > self._fewest_records + GATHERED_RECORDS:
-            self._relieve(FEW_RECORDS)
+            self._relieve_pressure(FEW_RECORDS)
             self._fewest_records = self.journal.unsettled_count
         for queue in self._queues.values():
-            is_stuck = queue.is_idle and not self._contents.is_uploading(queue)
+            is_stuck = queue.is_idle and not self._flusher.is_uploading(queue)
             queue.pass_contents(0.0 if is_stuck else HOLD_SECONDS)
             queue.expedite_reserved()
-        if now >= self._next_sync or self.journal.gains_by_sync:
+        if now >= self._next_sync or self.journal.has_retired_segments:
             self._next_sync = now + SYNC_SECONDS
-            self._contents.retry_damaged()
+            self._flusher.retry_damaged()
             try:
                 await self.journal.repair()
                 await self.journal.sync()
@@ -671,16 +677,16 @@ class WriteBack:
             except CollectiveError as error:
                 self._observer.error("replay.journal_failed", reason=error.message)
 
-    def _needs_room(self) -> bool:
+    def _needs_space(self) -> bool:
         return self.journal.space.half_full
 
-    def _relieve(self, least_records: int = 0) -> None:
+    def _relieve_pressure(self, least_records: int = 0) -> None:
         """The journal takes too much disk or memory: send whatever there is."""
         for file in self.dirty:
             if file.unowned:
                 self.journal.settle(file.take_overwritten())
-            elif len(file.records) >= least_records and not self._contents.is_under_way(file.ino):
-                self._contents.ask(file)
+            elif len(file.records) >= least_records and not self._flusher.is_under_way(file.ino):
+                self._flusher.ask(file)
 
     def _queued_count(self) -> int:
         return sum(map(len, self._queues.values()))
@@ -694,10 +700,10 @@ class WriteBack:
                 self._observer,
                 self.journal.sync,
                 self._answered,
-                self._needs_room,
-                self._contents.upload_again,
+                self._needs_space,
+                self._flusher.upload_again,
                 self._mark_in_doubt,
-                self._contents.overtakable,
+                self._flusher.overtakable,
                 self._uploads.hurry,
             )
             if self._group is not None:
@@ -717,14 +723,14 @@ class WriteBack:
             if (file := self.dirty.find(queue.store_id, number)) is None:
                 has_content = number in completed or not is_empty(self._library, queue.store_id, number)
             else:
-                ahead = (one for one in self._contents.flushes_of(file.ino) if one.item.ticket < item.ticket)
+                ahead = (one for one in self._flusher.flushes_of(file.ino) if one.item.ticket < item.ticket)
                 has_content = any(one.is_final and one.covers(file) for one in ahead)
             if not has_content:
                 self.journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=True)
 
     def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
         """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
-        self._settled(self._contents.answered(queue, batch))
+        self._settled(self._flusher.answered(queue, batch))
         self.journal.try_write_held()
 
     def _settled(self, settled: Settled) -> None:

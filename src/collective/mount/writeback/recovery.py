@@ -33,8 +33,8 @@ from collective.wire import feed_pb2, submit_pb2
 Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in order
 
 
-def take_up(
-    journal: Journal, library: Reader, dirty: DirtyTable, contents: FileFlusher, queue_of: Callable[[bytes], StoreQueue]
+def requeue_journal(
+    journal: Journal, library: Reader, dirty: DirtyTable, flusher: FileFlusher, queue_of: Callable[[bytes], StoreQueue]
 ) -> Sequence[OperationRecord]:
     """Queue everything live and fill the dirty table; the operations, in order. Raises: Full, Unreachable."""
     operations = [record for record in journal.recovered if isinstance(record, OperationRecord)]
@@ -49,7 +49,7 @@ def take_up(
     for restored in files.values():
         dirty.add(restored)
     for restored in _restore_times(operations, files):
-        contents.renew_base(restored)
+        flusher.renew_base(restored)
     for record in operations:
         if record.seq not in merged:
             add = partial(queue_of(record.store_id).add_operation, record.seq, record.operation)
@@ -61,23 +61,23 @@ def take_up(
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
             resumed = Flush(file, queue, item, flush.place, growing=False, last=flush.last, frozen=file.frozen)
-            contents.expect_answer(resumed)
+            flusher.expect_answer(resumed)
         steps.append((flush.place, 1, partial(queue.add, item, keys_of(flush.change.operation, of_directory=False))))
     for file in files.values():
         # a file is closed now; where it was closed before a rename, the content came before the rename
         last = max(file.records[-1] if file.records else file.upto, places.get(file.ino, 0))
-        steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
+        steps.append((last, 2, partial(flusher.ask, file, last=True, place=last)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
     for flush in flushes:  # a removal that the content overtook is ahead of it again
         queue, content = queue_of(flush.store_id), QueuedChange([], flush.change)
         if not flush.create_seq and library.has_change(content.operation.id):
-            contents.update_preconditions(queue, content)
+            flusher.update_preconditions(queue, content)
         elif queue.outdated_by(content):
             queue.contents_in_doubt.append(content)
     unsent = {(one.store_id, ino & NUMBER_MASK) for ino, one in (newest | files).items()}
     for store_id, number in _saves_without_content(library, operations, unsent):
-        contents.cancel_names(queue_of(store_id), number, ticket=0)
+        flusher.cancel_names(queue_of(store_id), number, ticket=0)
     return operations
 
 

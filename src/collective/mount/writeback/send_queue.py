@@ -49,7 +49,7 @@ QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
 STREAM_SECONDS, BURST_BATCHES = 0.75, 16  # a change still shows elsewhere within a second
 LAG_SECONDS = 2.0  # a queue that is further behind is not paced: files that are saved twice may take a batch each
-ROOM_CHECK_SECONDS = 0.1
+SPACE_POLL_SECONDS = 0.1
 LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
@@ -59,8 +59,8 @@ THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a req
 FULL_SECONDS = 25.0  # as for room in the journal
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
-SURPRISES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
-FOR_GOOD = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and met again
+UNEXPECTED_OUTCOMES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
+PERMANENT_ERRORS = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and met again
 IsCommitted = Callable[[feed_pb2.OperationId], bool]
 
 
@@ -82,7 +82,7 @@ class QueuedChange:
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
     vacated: tuple[int, bytes] | None = None  # (parent, name): its source, if it is a cancelled replacing rename
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
-    is_surprise: bool = False  # it was taken, and did not end as it was asked
+    is_unexpected: bool = False  # it was taken, and did not end as it was asked
 
     @property
     def operation(self) -> feed_pb2.TreeOperation:
@@ -100,7 +100,7 @@ class StoreQueue:
     _observer: Observer
     _sync_journal: Callable[[], Awaitable[None]]  # raises Full, Unreachable
     _answered: Callable[[StoreQueue, list[QueuedChange]], None]  # gets each batch once all of it is answered
-    _needs_room: Callable[[], bool]  # whether the journal is filling up
+    _needs_space: Callable[[], bool]  # whether the journal is filling up
     # puts back the contents that it can upload, and marks the others as discarded
     _upload_again: Callable[[StoreQueue, list[QueuedChange]], None]
     _before_sending: Callable[[StoreQueue, list[QueuedChange]], None]
@@ -112,7 +112,7 @@ class StoreQueue:
         self._items: dict[int, QueuedChange] = {}  # by ticket
         self._by_inode: dict[int, set[QueuedChange]] = {}  # see `operations_on`
         self.creates: dict[int, QueuedChange] = {}  # of files that the library does not have, by inode number
-        self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
+        self.rejected: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
         self.failure: CollectiveError | None = None  # of the last attempt to send
         self.contents_in_doubt: list[QueuedChange] = []
         """Recovered contents that would outdate a removal if the coordinator still commits the dead mount's last batch.
@@ -142,7 +142,7 @@ class StoreQueue:
 
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
-        yield from self.left
+        yield from self.rejected
         yield from ((item.change.operation, self.failure) for item in self._items.values() if item.change is not None)
 
     # ------------------------------------------------------------ in
@@ -304,15 +304,15 @@ class StoreQueue:
     # ------------------------------------------------------------ waiting
 
     async def finished(
-        self, tickets: Iterable[int], check: Callable[[], None] | None = None, *, is_patient: bool = False
+        self, tickets: Iterable[int], check: Callable[[], None] | None = None, *, keeps_order: bool = False
     ) -> None:
         """Return when none of these is queued any more; what may go goes at once, and soon also past contents, unless
-        `is_patient`. Raises: what `check` does, which is asked now and then."""
+        `keeps_order`. Raises: what `check` does, which is asked now and then."""
         waiting = self._items.keys() & tickets
         if not waiting:
             return
         self._waiters += 1
-        patience = None if is_patient else PATIENCE_SECONDS
+        patience = None if keeps_order else PATIENCE_SECONDS
         try:
             self._notify_sender()
             while not self._items.keys().isdisjoint(waiting):
@@ -385,7 +385,7 @@ class StoreQueue:
             await is_set_within(self._hurry, min(quiet_seconds, left))
         lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
-            await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
+            await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), SPACE_POLL_SECONDS))
         self._batches.take(loop.time())
 
     async def _wait_for_fresh_upload(self) -> None:
@@ -398,7 +398,7 @@ class StoreQueue:
                 await is_set_within(self._hurry, left)
 
     def _may_wait(self) -> bool:
-        return not (self._hurry.is_set() or self._needs_room() or self._last_removal in self._items)
+        return not (self._hurry.is_set() or self._needs_space() or self._last_removal in self._items)
 
     def _take(self) -> list[QueuedChange]:
         batch: list[QueuedChange] = []
@@ -456,7 +456,7 @@ class StoreQueue:
             try:
                 await self._sync_journal()
                 outcomes = await self._committer.submit(self.store_id, operations, compare_and_set=False)
-            except FOR_GOOD as error:
+            except PERMANENT_ERRORS as error:
                 return error.bare()
             except CollectiveError as error:
                 self.failure = error.bare()
@@ -467,16 +467,16 @@ class StoreQueue:
                 self.failure = None
                 return outcomes
 
-    def leave(self, item: QueuedChange, error: CollectiveError) -> None:
+    def reject(self, item: QueuedChange, error: CollectiveError) -> None:
         """No home takes it."""
         change = item.operation.WhichOneof("change")
         self._observer.error("replay.left", change=change, reason=error.message)
-        self.left.append((item.operation, error))
+        self.rejected.append((item.operation, error))
 
     def _note_outcome(self, item: QueuedChange, outcome: submit_pb2.OperationOutcome) -> None:
         self.creates.pop(item.operation.create.inode, None)
-        if outcome.outcome in SURPRISES:
-            item.is_surprise = True
+        if outcome.outcome in UNEXPECTED_OUTCOMES:
+            item.is_unexpected = True
             name, change = submit_pb2.Outcome.Name(outcome.outcome), item.operation.WhichOneof("change")
             self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 

@@ -67,10 +67,10 @@ class _Account:
 
 
 class SendTiming:
-    """Of the files of one mount. `may_rest`: whether the journal is safe enough for what changes in a DataStore."""
+    """Of the files of one mount. `may_defer`: whether the journal is safe enough for what changes in a DataStore."""
 
-    def __init__(self, may_rest: Callable[[bytes], bool]) -> None:
-        self._may_rest = may_rest
+    def __init__(self, may_defer: Callable[[bytes], bool]) -> None:
+        self._may_defer = may_defer
         self._accounts = BoundedMap[int, _Account](MOST_ACCOUNTS)  # by ino
         self._downloads = BoundedMap[int, float](MANY_DOWNLOADS)  # ino -> when its last content began
         self._downloads_forgiven_at = -math.inf
@@ -84,7 +84,7 @@ class SendTiming:
             return True  # it wasted nothing lately
         waste = _waste(file, now, file.chunks.changed_bytes, file.extents.size_bytes, is_download=is_download)
         is_paid = waste <= _usable_credit(file, account, now, is_download=is_download)
-        if is_paid or not 0 < len(file.records) < MOST_RECORDS or not self._may_rest(file.store_id):
+        if is_paid or not 0 < len(file.records) < MOST_RECORDS or not self._may_defer(file.store_id):
             return True  # without records the library has it all, and learns that it is the last
         forgiven_at = max(account.forgiven_at, self._downloads_forgiven_at if is_download else -math.inf)
         return now >= min(forgiven_at - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
@@ -96,7 +96,7 @@ class SendTiming:
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has room."""
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
-        may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_rest(file.store_id)
+        may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_defer(file.store_id)
         return may_wait and _is_download(file, self._account(file, now), is_open=True)
 
     def is_due_while_growing(self, file: DirtyFile, now: float) -> bool:
@@ -108,7 +108,7 @@ class SendTiming:
         has_doubled = 2 * file.unsent_bytes >= file.size_bytes
         return (file.has_filled_chunk or is_slow or has_doubled) and self.is_due(file, now)
 
-    def is_over(self, file: DirtyFile, now: float, open_files: int = 1) -> bool:
+    def is_due_at_tick(self, file: DirtyFile, now: float, open_files: int = 1) -> bool:
         """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long.
         `open_files`: how many have a writer and unsent changes."""
         if file.for_recovery:
@@ -123,7 +123,7 @@ class SendTiming:
         """A content of the file was frozen."""
         assert file.frozen is not None, "it was frozen"
         self._began[file.ino] = now
-        if not self._may_rest(file.store_id):
+        if not self._may_defer(file.store_id):
             return
         account, new_bytes = self._account(file, now), file.frozen.extents.size_bytes
         is_download = _is_download(file, account, is_open=bool(file.writers))
@@ -156,7 +156,7 @@ class SendTiming:
         if (account := self._accounts.get(ino)) is not None and account.filled_bytes:
             account.was_closed = True
 
-    def tidy(self, now: float) -> None:
+    def expire(self, now: float) -> None:
         """Forget what is over."""
         for ino in [ino for ino, began in self._began.items() if began + STEP_SECONDS <= now]:
             del self._began[ino]

@@ -17,11 +17,11 @@ from collective.core.errors import Full
 from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, encrypted_size
 from collective.core.sizes import format_shortfall
 from collective.mount.library_interface import Space
-from collective.mount.writeback.reserved_room import ReservedRoom
+from collective.mount.writeback.reserved_space import ReservedSpace
 
 CHUNK = MAX_CHUNK_SIZE_BYTES
 WAIT_SECONDS = 10.0  # how long a writer waits for contents on their way, which may take less than they could
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 
 
 class ChangedChunks:
@@ -133,7 +133,7 @@ class StorageNeed:
         self._stored_bytes = 0  # their sum
         self.waiting_bytes = 0
         """What the nodes will have to store."""
-        self.reserved = ReservedRoom()
+        self.reserved = ReservedSpace()
         self._refused = (inf, -1)
         """What a writer wanted who had waited in vain, and how much was free; one who wants less waits, and so does the
         next one when there is more."""
@@ -162,10 +162,10 @@ class StorageNeed:
         return bool(space.total_bytes) and self.waiting_bytes + self._stored_bytes > space.free_bytes
 
     def fits(self, size_bytes: int) -> bool:
-        """Whether so much more surely does; else ask `room`."""
+        """Whether so much more surely does; else ask `wait_for_space`."""
         return size_bytes <= 0 or size_bytes <= self._space().free_bytes - self.taken_bytes()
 
-    async def room(self, more: Callable[[], int], is_sending: Callable[[], bool]) -> None:
+    async def wait_for_space(self, more: Callable[[], int], is_sending: Callable[[], bool]) -> None:
         """Return when `more()` bytes fit. While contents are on their way, or arrived so lately that the free space may
         have been reported without them or with a part of them, that is waited for: by the first writer, not by each
         that comes after it while nothing more gets free. Raises: Full."""
@@ -180,4 +180,4 @@ class StorageNeed:
                     f"the storage of this home is full: {format_shortfall(wanted, space.free_bytes)}",
                     "make room on its disk, raise --storage, or add a node",
                 )
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)

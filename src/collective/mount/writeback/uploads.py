@@ -64,7 +64,7 @@ class UploadPacer:
         if size_bytes >= MUCH_BYTES:
             self._quiet_from = self._now() + QUIET_SECONDS
 
-    async def give_way(self, size_bytes: int) -> None:
+    async def throttle(self, size_bytes: int) -> None:
         """Before so much is read for an upload."""
         latest = self._now() + size_bytes / BUSY_BYTES_PER_SECOND
         while not self._hurried() and (left := min(latest, self._quiet_from) - self._now()) > 0:
@@ -113,7 +113,7 @@ class FrozenBytes:
     async def read(self, offset: int, into: memoryview) -> None:
         """Fill the view. Raises: CollectiveError."""
         if len(into) >= PACED_BYTES:
-            await self._pace.give_way(len(into))
+            await self._pace.throttle(len(into))
         pieces = self._frozen.plan(offset, len(into))
         for start, end in _base_ranges(pieces):  # first: the other pieces are laid over them
             await self._read_base(start, into[start - offset : end - offset])

@@ -21,7 +21,7 @@ class _Reservation:
     end: int = 0
 
 
-class ReservedRoom:
+class ReservedSpace:
     """Of the files of one mount, by inode."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class ReservedRoom:
         if found is not None:
             self._keep(found, max(0, found.left_bytes - size_bytes))
 
-    def look(self, ino: int, size_bytes: int, hole_bytes: int, *, is_stored: bool) -> None:
+    def update(self, ino: int, size_bytes: int, hole_bytes: int, *, is_stored: bool) -> None:
         """The file is like this now; `is_stored`: in the library too."""
         found = self._files.get(ino)
         if found is None:
