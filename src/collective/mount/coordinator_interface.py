@@ -170,7 +170,7 @@ class Committer(Protocol):
         ...
 
     def may_delete(self, store: DataStore, path: bytes | None) -> bool:
-        """Whether this home may remove what others made at a path in the DataStore."""
+        """Whether this home may remove what other members made at a path in the DataStore."""
         ...
 
     def space(self) -> Space:

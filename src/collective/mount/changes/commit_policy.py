@@ -65,8 +65,7 @@ class Commits:
     async def commit(
         self, store: DataStore, leased: LeasesWanted, plan: Plan, *, exclusive: bool = False, is_removal: bool = False
     ) -> feed_pb2.TreeOperation | None:
-        """Make a plan while everything that it relies on is leased, and carry it out. None when there was nothing to
-        do."""
+        """Run the plan while its directories are leased, and commit its operation. None if there was nothing to do."""
         await self._write_back.throttle(store.feed_id, is_removal=is_removal)
         own = store.owner == self._own_domain
         unanswered: feed_pb2.TreeOperation | None = None
@@ -78,7 +77,7 @@ class Commits:
             keys = leased() if own else ()
             is_leased = self._leases.holds(keys)
             if not is_leased and await self._leases.retry_unreachable(partial(self._leases.acquire, keys)):
-                continue  # what is seen now may ask for another one
+                continue  # the tree may have changed, and need other leases now
             planned = plan()
             if planned is None:
                 return None
@@ -116,8 +115,8 @@ class Commits:
         promised: bool = False,
         in_doubt: bool = False,
     ) -> bool:
-        """Journal the operation and show it, without waiting. False: the journal was full and has room now, so the plan
-        must run again. The flags are those of `WriteBack.change`. Raises: Full."""
+        """Journal the operation and show it, without waiting. False: the journal was full and has space now, so the
+        plan must run again. The flags are those of `WriteBack.change`. Raises: Full."""
         try:
             seq = self._write_back.change(
                 store.feed_id, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt
@@ -154,7 +153,7 @@ class Commits:
             raise
 
     async def refresh(self, store: DataStore, directory: DirectoryKey) -> None:
-        """The database shows what this home's other mounts changed in a directory or file, if they can be asked."""
+        """Try to get a lease, so that this home's other mounts send what they changed in a directory or file."""
         if store.owner == self._own_domain and self._leases.are_available:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))

@@ -1,4 +1,4 @@
-"""Changes that another member, their owner, has committed, and that this home's database does not show yet.
+"""Changes that another member has committed to its DataStore, and that this home's database does not show yet.
 
 A program that moves a folder there waits for the owner alone: the mount shows the change from memory, until the
 coordinator has noted it in the database, or its entry has arrived. Meanwhile the journal has the change too, since
@@ -18,7 +18,7 @@ LONGEST_SECONDS = 60.0  # then the database decides: another member may have und
 
 
 class CommittedChanges:
-    """Shows them in `overlay`, under their seqs in `journal`. `has_change`: the database shows it."""
+    """Shows such changes in `overlay`, under their seqs in `journal`. `has_change`: whether the database shows one."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class CommittedChanges:
         self._shown[seq] = operation.id, self._now() + LONGEST_SECONDS
 
     def refresh(self) -> None:
-        """The database changed: leave to it what it shows."""
+        """Call it after the database changed: drops the changes that it shows now, and those that have expired."""
         now = self._now()
         if ended := [seq for seq, (change, until) in self._shown.items() if until < now or self.has_change(change)]:
             self._settle(ended)

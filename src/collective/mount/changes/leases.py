@@ -11,8 +11,8 @@ with no `await` before it is journalled; an operation that lost one meanwhile st
     held       the grant                          recalled; the session's end; the renewals' end
     given up   the recall                         what was changed there is submitted, the recall is answered
 
-What is known of a held directory: all its names when this mount made it (`made`), else the names that were looked for
-and not found. Both end with the lease.
+Negative lookups are cached for a leased directory: all its names are known if this mount made it (`made`), else the
+names that were looked up and not found. The cache ends with the lease.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ RETRY_SECONDS = 0.02
 """Between two requests for a lease that was not granted: others hold it for 10 ms at least."""
 
 PATIENCE_SECONDS = 5.0
-"""After this long without a lease the change is asked of the coordinator as one call. Longer than a term, because a
-coordinator that crashed grants nothing for that long."""
+"""After this long without a lease, the change is sent as a compare-and-set call. Longer than a lease's term, because a
+coordinator grants nothing for that long after a crash."""
 
 NOTICED_SECONDS = 2.5
 """By then a mount knows that its coordinator is away: renewals fail, or come too late."""
 
-MAXIMUM_HELD = 65_536  # some 30 MB; a mount that writes without a rest asks again for the oldest
+MAXIMUM_HELD = 65_536  # some 30 MB; beyond it the oldest are dropped, and requested again when needed
 MAXIMUM_KNOWN_NAMES = 65_536  # names remembered as absent in one directory; beyond it the catalogue is asked again
 
 
@@ -136,14 +136,14 @@ class Leases:
         await self._settle(store_id, inode)
 
     def stop_using(self, key: DirectoryKey) -> None:
-        """Also a grant that is on its way."""
+        """Drop the lease, and ignore a grant that is still in flight."""
         self._held.pop(key, None)
         if key in self._asking:
             self._recalled.add(key)
 
     async def retry_unreachable(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
-        """What `ask` gets, asked again while it is Unreachable; the caller's deadline ends that. `may_be_elsewhere`: it
-        needs another home too, so Unreachable is raised once this home's coordinator is known to be there."""
+        """Call `ask` until it does not raise Unreachable; the caller's deadline ends that. `may_be_elsewhere`: the call
+        needs another home too, so Unreachable is raised once this home's coordinator is known to be up."""
         until = self._now() + NOTICED_SECONDS
         while True:
             try:
@@ -173,7 +173,7 @@ class Leases:
         return held.certain_since if held is not None else inf
 
     def invalidate_names(self) -> None:
-        """Something happened that no lease covers; the catalogue is asked again. The leases stay."""
+        """Forget the cached names after a change that no lease covers. The leases stay."""
         now = self._now()
         for held in self._held.values():
             held.certain_since = now
@@ -196,7 +196,7 @@ class Leases:
             held.names.discard(name)
 
     def found_absent(self, key: DirectoryKey, name: bytes) -> None:
-        """The catalogue says so, and the lease keeps it true."""
+        """Cache a negative lookup of the catalogue; it stays true while the lease is held."""
         held = self._held.get(key)
         if held is not None and held.names is None and len(held.absent) < MAXIMUM_KNOWN_NAMES:
             held.absent.add(name)

@@ -36,7 +36,7 @@ Place = tuple[int, bytes]
 KNOWN_SECONDS = 30.0  # for how long the ages of files are counted from the same moment
 COUNTED_SECONDS = 2.0  # how long a count of what is used stands …
 COUNT_SHARE = 0.02  # … and the most of the time that counting takes
-WAIT_SECONDS = 1.5  # that a writer waits for removals on their way to make room
+WAIT_SECONDS = 1.5  # how long a writer waits for unsent removals to free quota
 POLL_SECONDS = 0.25
 
 
@@ -141,9 +141,10 @@ class StoreRules:
     # ------------------------------------------------------------ quotas
 
     async def check_quota(self, store: DataStore, more_bytes: int, reclaim: Callable[[bytes], None]) -> bool:
-        """Before a write by which a file grows, or not (0); whether it had to wait. Raises: OSError (EDQUOT).
+        """Check the quota before a write that grows a file by `more_bytes`, which may be 0; whether it had to wait.
+        Raises: OSError (EDQUOT).
 
-        What is being removed is waited for; meanwhile `reclaim` is called with the store id.
+        Waits briefly for unsent removals, and calls `reclaim` with the store id meanwhile.
         """
         if more_bytes < 0 or not self._has_quota(store):
             return False

@@ -104,7 +104,7 @@ class Trash:
         return sorted((name, node) for name, node in found.items() if name > after)[:limit]
 
     def folder_with(self, ino: int, name: bytes) -> int:
-        """The real folder in which a name of such a folder stands. Raises: NotFound."""
+        """The real folder that has this name of a trash folder. Raises: NotFound."""
         for real in self._real(_folder(ino)):
             with suppress(NotFound):
                 self._tree.lookup(real, name)
@@ -139,7 +139,7 @@ class TrashPlaces:
         return self._trash.folder_with(parent_ino, name) if is_trash(parent_ino) else parent_ino
 
     async def for_new(self, parent_ino: int, name: bytes, beside: int | None = None) -> int:
-        """The directory in which a name shall stand, in the DataStore of the inode `beside` if it has to be one's.
+        """The real directory for a new name; in the DataStore of the inode `beside`, if given.
 
         Raises: what `make` raises.
         """

@@ -37,7 +37,7 @@ from collective.wire import feed_pb2
 
 MAXIMUM_TARGET_BYTES = 4095
 SEEN_POLLS = 200
-SHOWN_POLL_SECONDS = 0.01  # between two looks whether a compare-and-set change is in the database
+SHOWN_POLL_SECONDS = 0.01  # between two checks whether a compare-and-set change is in the database
 
 
 class FilesByIno(Protocol):
@@ -193,7 +193,7 @@ class TreeChanges:
             wanted = keys if flags else self._with_replaced(keys, *new)
             if old[0] == new[0] or not _is_of_directory(self._find(*old), self._find(*new), flags):
                 return wanted
-            return (*wanted, (store.feed_id, ROOT_NUMBER))  # against two that are moved into each other
+            return (*wanted, (store.feed_id, ROOT_NUMBER))  # so that two moves cannot form a cycle
 
         def plan() -> Planned:
             nonlocal replaced
@@ -343,7 +343,7 @@ class TreeChanges:
             self._view.overlay.keep(node.ino)
 
     def _name_removed(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
-        """`node` as it was before."""
+        """Tell write-back if a file has lost its last name; `node` is from before the removal."""
         if node.link_count == 1 and not stat.S_ISDIR(node.mode):
             is_open = self._files.is_open(node.ino)
             self._write_back.removed(node.ino, is_open=is_open, cancels_upload=bool(operation.expectations))
@@ -360,9 +360,9 @@ class TreeChanges:
     def _add_precondition(
         self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation, *, may_be_late: bool = False
     ) -> None:
-        """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
-        and to an operation that `may_be_late`: sent after its leases were given up. A rename guards a file with further
-        names too: they may be backups that are removed next."""
+        """Make a removal expect the file's present content, so that the file stays if others change it first. That can
+        happen in another member's DataStore, and to an operation that `may_be_late`: sent after its leases were given
+        up. A rename also guards a file with further names: they may be backups that are removed next."""
         is_foreign, is_last = store.owner != self._author.domain, lost.link_count == 1
         if not ((is_foreign or may_be_late) and stat.S_ISREG(lost.mode) and (is_last or operation.HasField("rename"))):
             return
@@ -415,14 +415,14 @@ class TreeChanges:
             raise OSError(errno.EINVAL, "a directory cannot be moved below itself")
 
     async def _wait_for_name(self, parent_ino: int, name: bytes) -> None:
-        """Return when what another home has just made is seen here: `mkdir -p` looks at it next. Or after a while."""
+        """Wait briefly until this mount shows a name that another home has just made: `mkdir -p` looks it up next."""
         for _ in range(SEEN_POLLS):
             if self._find(parent_ino, name) is not None:
                 return
             await asyncio.sleep(SHOWN_POLL_SECONDS)
 
     async def _wait_for_inode(self, ino: int, create_id: feed_pb2.OperationId) -> Node:
-        """The node, once the database shows it: at once, but for a change that another home has just committed.
+        """The new node, once the view shows it: at once, unless another home has just committed the create.
 
         Raises: ESTALE if it is gone again, on which the kernel repeats the call.
         """

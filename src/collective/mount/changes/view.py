@@ -37,8 +37,8 @@ from collective.wire import feed_pb2
 
 CONTENT_SEQ = 0  # no record of the journal has it
 DATABASE_JOURNALS = (b"-journal", b"-wal")
-"""How SQLite names them, after the database. Locks are not seen at other homes, so who found one there would take it
-for what a dead program left, and roll the database back. Source: sqlite.org/lockingv3.html, section 4.1."""
+"""SQLite's suffixes for them. Other homes do not see this one's locks, so a program there would take the file for a hot
+journal, and roll the database back. Source: sqlite.org/lockingv3.html, section 4.1."""
 
 
 class LeasedNames:
@@ -49,7 +49,7 @@ class LeasedNames:
         self._adopted = AdoptedFiles(library)
         self._leases = leases
         self._store_ids: dict[int, bytes] = {}  # by inode prefix
-        self.being_created: set[int] = set()  # inos of numbers that were never used: nothing can have them
+        self.being_created: set[int] = set()  # fresh inos, which the database cannot have yet
         self.list = names.list
         self.content = self._adopted.content
         self.xattrs = names.xattrs
@@ -144,7 +144,7 @@ class TreeView:
             self.overlay.refresh_content(located(self.store(store_id), number))
 
     def settled(self, settled: Settled) -> None:
-        """Leave these changes of this mount to the database."""
+        """Drop settled changes from the overlay: the database shows them now."""
         self.committed.refresh()  # first: a folder that is shown from memory hides what the database has in it
         self.overlay.settle(settled.seqs)
         for seq, parent, name in settled.vacated:
@@ -153,11 +153,11 @@ class TreeView:
             if self.overlay.overrides(flush.file.ino):
                 self._show_content(flush)
         if settled.has_unexpected:
-            self._leases.invalidate_names()  # names are not what this mount made them
+            self._leases.invalidate_names()  # the committed names may differ from this mount's
 
     def _show_content(self, arrived: Flush) -> None:
-        """Other changes of the file are still under way: what the overlay shows of it for their sake has this content
-        from now on, and the time that the file has now."""
+        """Give the overlay a committed content and the file's present mtime. It still overrides the file because of
+        other unsent changes."""
         assert arrived.frozen is not None
         file = arrived.file
         try:
@@ -198,8 +198,8 @@ class TreeView:
         return self.change_counter() + self.overlay.dropped_overrides
 
     def is_name_unsent(self, parent_ino: int, name: bytes, *, known: int) -> bool:
-        """Whether the journal or the home's write queue may hold a change of a name that the owner lacks, besides so
-        many `known` ones in the journal."""
+        """Whether the journal or the home's write queue may hold a change of this name that the owner lacks, apart from
+        `known` many in the journal."""
         override = self.overlay.name_override(parent_ino, name)
         return (override is not None and override.pending > known) or self._names.is_name_unsent(parent_ino, name)
 
@@ -297,7 +297,7 @@ class TreeView:
         key = (store.feed_id, folder)
         writable = self._writable.get(key)
         if writable is None:
-            nameless = not node.link_count  # its last name is gone: there is no check of what becomes of it
+            nameless = not node.link_count  # a removed file has no path to check
             path = None if nameless else self._path_in_store(folder)
             writable = self._writable[key] = self._committer.may_write(store, path)
         return writable
@@ -314,7 +314,7 @@ class TreeView:
         return node.size_bytes > INLINE_LIMIT_BYTES and self._dirty.get(node.ino) is not None
 
     def journal_of(self, ino: int) -> DirtyFile | None:
-        """The journal with which a database is to be repaired if the program that changes it dies just now."""
+        """A database's unsent rollback journal or log, if it has one that is not empty."""
         if (place := self.place_of(ino)) is None:
             return None
         for suffix in DATABASE_JOURNALS:

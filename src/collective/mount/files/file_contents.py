@@ -34,15 +34,15 @@ from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import ChangedChunks
 
 LEVEL_SECONDS = 10.0
-"""How long an fsync in a DataStore whose usual level is `two` waits for the second home before it says so, loudly, and
-counts what survives a power failure as enough."""
+"""How long an fsync in a DataStore of level `two` waits for the second home. After that it logs a warning, and succeeds
+with the local copy."""
 
 LEASE_SECONDS = 12.0  # longer than a holder may take to send what it has
 LARGE_BYTES = 1 << 38  # smaller files are within every limit
-REWRITE_SHARE = 2  # a document that is saved anew may have grown; room for so many times what it had is enough
+REWRITE_SHARE = 2  # a rewritten document may have grown: require space for this multiple of its old size
 SHARED_MEMORY = b"-shm"
-"""The memory that programs of one machine share to read a database in WAL mode: of use to no other, nor after them.
-Source: the WAL-index in SQLite's walformat.html."""
+"""The suffix of the memory that programs of one machine share to read a database in WAL mode. It is useless elsewhere
+or later, so it is never sent. Source: the WAL-index in SQLite's walformat.html."""
 BLOCK_BYTES = 4096  # the file system's, as `df` tells it
 
 
@@ -70,11 +70,11 @@ class FileContents:
         self._observer = observer
         self.open_inodes: dict[int, OpenInode] = {}  # by ino; `OpenFiles` adds and removes them
         self.unreplicated_syncs: dict[str, int] = {}
-        """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
+        """By DataStore path, how many fsyncs in a row have not reached the second home that it asks for."""
 
     async def acquire_lease(self, node: Node) -> None:
-        """Return when the library has what other mounts of this home wrote to a file, and only this one changes it;
-        that holds until the caller's next `await`."""
+        """Try to get the file's lease. With it, the library has what this home's other mounts wrote to the file, and
+        only this mount changes it, until the caller's next `await`."""
         if (
             node.store_id is None
             or not node.link_count
@@ -90,8 +90,8 @@ class FileContents:
 
     @asynccontextmanager
     async def _keeping_lease(self, node: Node) -> AsyncIterator[None]:
-        """Around a wait for room, during which another mount may take the lease. One that could not be had before is
-        not waited for twice."""
+        """Acquire the lease again after a wait for space, during which another mount may take it. A lease that could
+        not be had before is not waited for twice."""
         key = node.store_id or b"", node.number
         was_held = self.write_back.is_leased_by_create(*key) or self._leases.holds((key,))
         yield
@@ -128,11 +128,11 @@ class FileContents:
         return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
 
     async def _wait_for_zeros_space(self, node: Node, offset: int, end: int) -> None:
-        """Wait for room for zeros where nothing is stored, which are kept as the file's size alone.
+        """Wait for space for zeros that are written into a hole, and kept only as the file's size.
 
-        A program that reserves room writes one into each block where the mount has no call for it: the C library's
-        posix_fallocate does, a million times for 4 GB. There must be room for the file's new size. A gap before
-        them indicates a sparse file. Raises: Full.
+        Where the mount has no fallocate, the C library's posix_fallocate writes a zero into each block, a million times
+        for 4 GB. So the file's new size must fit at the nodes, unless a gap before the zeros indicates a sparse file.
+        Raises: Full.
         """
 
         def more() -> int:
@@ -162,8 +162,7 @@ class FileContents:
         self._dirty.need.reserved.update(file.ino, size_bytes, file.hole_bytes, is_stored=False)
 
     async def reserve(self, node: Node, start: int, end: int, *, keep_size: bool) -> None:
-        """Room for [start, end) is kept for the file, which becomes as long unless it is to keep its size. Raises: as
-        `write`."""
+        """Reserve space for [start, end), and extend the file to `end` unless `keep_size`. Raises: as `write`."""
         await self._check_size(node, end)
         reserved = self._dirty.need.reserved
 
@@ -181,7 +180,7 @@ class FileContents:
             self._extend(self._begin(node), end)
 
     def refresh_reservation(self) -> None:
-        """Others may have removed or filled one of the files for which room is kept."""
+        """Check one file that has reserved space, each in turn: others may have removed or filled it."""
         reserved = self._dirty.need.reserved
         if (ino := reserved.next()) is not None:
             try:
@@ -194,8 +193,9 @@ class FileContents:
                 reserved.update(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
 
     async def _wait_for_rewrite_space(self, node: Node) -> None:
-        """Programs empty a file to write it anew (editors, `cp`). The old content keeps its place at the nodes, as an
-        earlier version, so where no other is free they must hear it while the file still has that content.
+        """Programs empty a file to rewrite it (editors, `cp`). The old content keeps its space at the nodes, as an
+        earlier version. So if the new one would not fit, the truncation must fail, while the file still has its
+        content.
 
         Raises: Full.
         """
@@ -223,8 +223,8 @@ class FileContents:
                 raise OSError(errno.EFBIG, "the file would be too large")
 
     def _begin(self, node: Node) -> DirtyFile:
-        """The file, about to be changed: no `await` may come before that, since only a change keeps it in the table,
-        or takes it out again. Raises: OSError (ESTALE: it was removed while the call waited, and is not open)."""
+        """The dirty file, created if need be. The caller must change it before any `await`: only a change keeps it in
+        the table, or takes it out again. Raises: OSError (ESTALE: it was removed meanwhile, and is not open)."""
         file, is_open = self._dirty.get(node.ino), node.ino in self.open_inodes
         if file is None or not is_open:
             try:
@@ -278,8 +278,8 @@ class FileContents:
             await self._reach_level(node, self._view.store(node.store_id))
 
     async def _reach_level(self, node: Node, store: DataStore) -> None:
-        """Where the DataStore asks for two homes, wait for the second copy. Without one, what survives a power failure
-        is enough, and that is reported. Raises: what keeps the content from this home's own nodes."""
+        """Where the DataStore asks for two homes, wait for the second copy. Without one, log a warning and accept the
+        local copy. Raises: what keeps the content from this home's own nodes."""
         if not store.asks_for_two_homes:
             return
         level = reason = ""

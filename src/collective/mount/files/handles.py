@@ -24,11 +24,13 @@ Handle = TypeVar("Handle")
 
 @dataclass(eq=False, slots=True)
 class OpenInode:
-    """A file a program has open: its bytes as they stand in the library (`inline` or `content`; `key` tells them
-    apart), and the `node` it last was. `seen`: the library's change counter when that was looked up; CHANGED_HERE when
-    a program of this machine wrote to it since. `cached_reads`: how often the kernel asked for pages to keep, and
-    `dropped_reads` how many of these had been asked for when it was last made to drop its pages. No such page lies
-    behind `cached_end`. `is_pinned`: it has the content from before others replaced it, since a program locked it."""
+    """An open file: its latest `node`, and its stored bytes (`inline` or `content`, identified by `key`).
+
+    `seen`: the library's change counter when those were looked up; CHANGED_HERE after a write in this mount.
+    `cached_reads` counts the kernel's reads into its page cache, and `dropped_reads` is that count at the last
+    invalidation; no cached page lies behind `cached_end`. `is_pinned`: others replaced the file while a program here
+    had it locked, so the old content is still read.
+    """
 
     ino: int
     node: Node
@@ -66,9 +68,9 @@ class OpenInode:
 
 @dataclass(eq=False, slots=True)
 class FileHandle:
-    """One `open` of a file, with the `flags` of open(2); with O_DIRECT it goes past the kernel's pages. `flushed`:
-    closed, as far as the kernel sent; `counted`: among those that may write; `by_root`: opened by root, whose writes
-    leave set-user-id and set-group-id bits as they are; `thread` opened it for reading."""
+    """One open(2) of a file, with its `flags`; O_DIRECT bypasses the page cache. `flushed`: the kernel has reported a
+    close(2) since the last write. `counted`: it counts among the file's writers. `by_root`: opened by root, whose
+    writes keep the set-user-id and set-group-id bits. `thread`: the one that opened it."""
 
     opened: OpenInode
     flags: int
@@ -102,21 +104,21 @@ class HandleTable(dict[int, Handle]):
 
 
 class KnownEnds:
-    """Where files that were opened for writing end, as far as the kernel knows: it appends there.
+    """The sizes that the kernel may assume for files that were opened for writing: it appends at that offset.
 
-    It may not have taken the size that it was sent last: the answer is on its way, or came beside a write of its own
-    and is dropped. So the ones before count too, until it writes beyond them. Source: fuse_change_attributes in the
-    kernel's fs/fuse/inode.c.
+    The kernel may not have applied the last size that it was sent: the reply is in flight, or raced with a write and
+    was dropped. So earlier sizes count too, until it writes beyond them. Source: fuse_change_attributes in the kernel's
+    fs/fuse/inode.c.
     """
 
     def __init__(self) -> None:
-        self._ends = BoundedMap[int, tuple[int, ...]](REMEMBERED_INODES)  # the one it was sent last comes last
+        self._ends = BoundedMap[int, tuple[int, ...]](REMEMBERED_INODES)  # the newest last
 
     def __len__(self) -> int:
         return len(self._ends)
 
     def opened(self, ino: int, size_bytes: int) -> None:
-        """To be written; `size_bytes` counts where nothing is known."""
+        """The file was opened for writing; `size_bytes` is used if no size is known."""
         self._ends[ino] = self._ends.get(ino, (size_bytes,))
 
     def set_known_size(self, ino: int, size_bytes: int) -> None:

@@ -24,12 +24,12 @@ Entry = tuple[int, bytes]
 """(ino of the directory, name)"""
 
 MAXIMUM_CACHED = 50_000  # beyond it the oldest are left to their timeout
-MOST_REPLACED = 1000  # files whose names became others': a program may be about to open one by what the kernel knew
+MOST_REPLACED = 1000  # files that lost a cached name: a program may be about to open one by that name
 MOST_EARLIER_NAMES = 4  # of one inode: each may cost a lookup when it is opened
 MOST_EARLIER_SIZES = 10_000  # each matters for one timeout
-PAGE = 32  # names of a folder that are compared with one question: 0.3 ms, where each by itself takes 3 ms
+PAGE = 32  # names of a folder that are compared with one query: 0.3 ms, against 3 ms for single lookups
 WORTH_A_PAGE = PAGE // 4
-SORTED_AT_ONCE = 100  # of what is cached: as long as a comparison
+SORTED_AT_ONCE = 100  # cached items between two yields: as long as one comparison takes
 ATTRIBUTES_SECONDS = 1.0  # how often attributes are compared where names need not be: a lease covers names alone
 
 
@@ -174,9 +174,9 @@ class KernelCache:
                 self.ctime_changed_here(cached[0])
 
     def size_of(self, ino: int) -> int | None:
-        """A file's size as the kernel has it cached; None when that is long ago, or it changed the file since.
+        """A file's size as the kernel has it cached; None if that was long ago, or the kernel changed the file since.
 
-        Made to drop the attributes, it goes on appending where the file ended, until it asks for them.
+        After an invalidation the kernel still appends at the old size, until it asks for the attributes.
         """
         cached = self._nodes.get(ino)
         return cached[0].size_bytes if cached is not None else self._sizes_dropped.get(ino)
@@ -229,7 +229,7 @@ class KernelCache:
             yield None if self._current_ino(*entry) == ino else Invalidation(*entry, stale_for=ino)
 
     def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
-        """The kernel was made to drop these, from the time `began` on; what it cached since still counts."""
+        """Record invalidations that started at the time `began`. What the kernel cached since then stays tracked."""
         for stale in batch:
             if stale.name is None:
                 self._earlier_sizes.pop(stale.ino, None)
@@ -243,7 +243,7 @@ class KernelCache:
     def stale(self, now: float) -> Iterator[Invalidation | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
         self._forget(now)
-        # once for each directory: what changes after a lease's end is looked at after that
+        # once for each directory: a change after its lease's end starts another comparison
         certain = cache(lambda ino: self.certain_since(ino) if ino else inf)
         all_nodes = now >= self._attributes_due
         if all_nodes:
@@ -283,8 +283,8 @@ class KernelCache:
             yield None if self._current_ino(parent_ino, name) == ino else Invalidation(parent_ino, name, stale_for=ino)
 
     def _listed(self, parent_ino: int, names: Sequence[bytes]) -> Iterator[tuple[bytes, Node]]:
-        """What stands under sorted names of a folder, as long as a page has enough of them to be worth its question.
-        The others are gone, or not listed, as a user's trash: each is asked for itself."""
+        """The present nodes of a folder's sorted names, read in pages as long as a page has enough of them to be worth
+        its query. The caller looks up the others, which are gone or unlisted (a user's trash), one by one."""
         begin = 0
         while len(names) - begin >= WORTH_A_PAGE:
             try:
@@ -301,7 +301,7 @@ class KernelCache:
             begin = end
 
     def _compared(self, cached: Node, current: Node | None) -> Invalidation | None:
-        """What the kernel has to drop of an inode; that is no longer expected to be cached then."""
+        """The invalidation for an inode whose attributes changed, if any. The inode then no longer counts as cached."""
         if current is not None and (current == cached or _attributes(current) == _attributes(cached)):
             return None
         if cached.ino not in self._nodes:

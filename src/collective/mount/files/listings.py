@@ -32,9 +32,9 @@ ONE_PAGE = 64  # entries
 ONE_PAGE_BYTES = 12 << 10  # about as many
 MOST_IN_REPLY = 400  # 5 ms, which others wait; newer kernels take a MiB, some 5,000, at a time, older ones 25
 WITH_ATTRIBUTES = MAXIMUM_CACHED
-"""The kernel gets so many entries of a listing with their attributes. It could not be made to forget more when they
-change, and a program that lists names alone would wait four times as long for the rest. One that asks for attributes
-only when it has all names has to ask for each of these."""
+"""So many entries of a listing are sent with their attributes. `KernelCache` could not invalidate more when they
+change, and a program that lists only names would wait four times as long for the rest. A program that asks for
+attributes after it has read all names needs one lookup for each further entry."""
 MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows further new names
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
 MOST_SPLICES = 8  # edits of an encoded listing between two reads, up to 7 ms each; a further one drops the encoding
@@ -92,8 +92,8 @@ class DirectoryHandle:
     wants_attributes: bool = False  # the program asked for them then
     recording: CachedListing | None = None  # what was sent so far, to be cached at the end
     is_new: dict[bytes, bool] = field(default_factory=dict)
-    """Names that this mount gave or took since the listing began. It leaves out the new ones, else a program that makes
-    a later name of each entry never reaches the end. Source: POSIX readdir(), which allows both."""
+    """By name, whether this mount added it (True) or removed it since the listing began. Added names are left out, else
+    a program that makes a later name of each entry never ends. Source: POSIX readdir(), which allows both."""
 
     def note_name(self, name: bytes, *, is_new: bool) -> None:
         """The first change of a name says whether it was there at the beginning."""
@@ -178,11 +178,11 @@ class Listings:
         self.note_listed(number, position, sent, names_alone=names_alone)
 
     def readdir(self, number: int, position: int, *, names_alone: bool = False) -> Sequence[tuple[int, bytes, Any]]:
-        """Entries after `position`, a batch at most, each with the position behind it and its node; empty at the end.
-        Position 0 begins anew.
+        """At most one batch of the entries after `position`, each with its cookie and node; empty at the end. Position
+        0 restarts.
 
-        They are what stands there at this moment: the kernel takes each but `.` and `..` for the answer to a lookup.
-        With `names_alone` it does not, and a node has a number and a type alone.
+        The nodes are current, since the kernel takes each but `.` and `..` as the reply to a lookup. With `names_alone`
+        it does not, and a node has only a number and a type.
         """
         handle = self._seek(number, position)
         if position < AFTER_DOTS:

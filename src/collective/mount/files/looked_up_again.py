@@ -1,11 +1,10 @@
-"""Keeps for a moment what a program's thread was sent to look up again.
+"""Pins, for a moment, the files that a thread looks up when it retries after ESTALE.
 
-Theory: an open(2) reaches the mount in two steps: the kernel looks up a name, then opens the inode. When another file
-took the name in between, the answer is ESTALE, and the kernel looks again; but only once. A file that is replaced all
-the time, such as a server's state, may be so a second time. On a disk the second step always finds what the first
-found. So what a thread finds after such an answer stays as it was until that thread has opened it. Others get what
-stands there now.
-Source: path-lookup.rst, LOOKUP_REVAL.
+Theory: an open(2) reaches the mount in two steps: the kernel looks up a name, then opens the inode. If another file
+took the name in between, the answer is ESTALE, and the kernel retries, but only once. A file that is replaced all the
+time, such as a server's state, may be replaced again during the retry, whereas on a disk the second step always finds
+what the first found. So what a thread looks up after ESTALE is kept until that thread has opened it. Other threads get
+the present file. Source: path-lookup.rst, LOOKUP_REVAL.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class _Found(NamedTuple):
 
 
 class LookedUpAgain:
-    """What threads found lately, by thread number and ino; a number of 0 says nothing."""
+    """What retrying threads have looked up, by thread id and ino. Thread id 0 means unknown."""
 
     def __init__(self, view: Names, files: OpenFiles) -> None:
         self._view = view
@@ -51,7 +50,7 @@ class LookedUpAgain:
             del self._found[thread]
 
     def keeps(self, thread: int, node: Node) -> bool:
-        """Keep what a lookup of this thread found, if need be. False: it is gone already, and another has the name."""
+        """Keep the result of a lookup if the thread is retrying. False: the file is gone, so look it up again."""
         kept = self._found.get(thread)
         if kept is None or node.is_directory:
             return True
@@ -61,13 +60,13 @@ class LookedUpAgain:
                 asyncio.get_running_loop().call_later(KEPT_SECONDS, self._files.release, self._files.hold(node))
         except NotFound:
             return False
-        except CollectiveError:  # the open will meet it, and say so
+        except CollectiveError:  # the open will report it
             return True
         kept[node.ino] = found
         return True
 
     def opens(self, thread: int, ino: int) -> Node | None:
-        """The node, when the thread opens what it has just found. That ends its looking."""
+        """The node, if the thread opens a file that was kept for it. This ends its retry."""
         kept = self._found.get(thread)
         if not kept or ino not in kept:
             return None

@@ -9,10 +9,10 @@
 
 A write is one journal record before the program that wrote goes on; `FileContents` uploads it.
 
-The kernel reports a close(2) twice: `flush` before the program goes on, `release` some time later, when no copy of
-the descriptor is left. A file is closed for good at its release, or, when a program that closed it renames or links it
-at once (write aside, then rename over), just before that: its content must not come after its new name. Nor may it come
-after other changes: what is closed and not released yet is sent before them as it is (`WriteBack.closing`).
+The kernel reports a close(2) twice: `flush` before the program goes on, `release` some time later, when no copy of the
+descriptor is left. A handle stops counting as a writer at its release, or earlier if the file is renamed or linked
+after its flush (a save by rename): the content must be queued before the new name. It must precede other changes too,
+so a file that is flushed and not yet released is queued as it is before the next change (`WriteBack.closing`).
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
 REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
 DROP_SECONDS = 0.1
-"""How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
-kernel's queue behind such writes: it is dropped once they are answered."""
+"""How long a direct write waits for the kernel to drop old pages. The read of a page may be queued in the kernel behind
+such writes; that page is dropped once they are answered."""
 LOCK_POLL_SECONDS, LONGEST_LOCK_POLL_SECONDS = 0.02, 1.0
-"""How often it is looked whether a lock is gone: a program may hold it for a query, or for as long as it runs."""
+"""Between two checks whether a lock is gone: a program may hold it for one query, or for as long as it runs."""
 
 
 async def _nothing_cached(stale: Invalidation) -> None:
@@ -120,7 +120,7 @@ class OpenFiles:
         await asyncio.wait({self._invalidations.start(self.take_back(name))}, timeout=timeout)
 
     async def wait_for_invalidations(self, node: Node) -> bool:
-        """Whether any were under way."""
+        """Wait for the running invalidations of a file; whether there were any."""
         opened = self._open.get(node.ino)
         growth = opened and (opened.withheld_growth(node.size_bytes) or opened.growth)
         if catching_up := growth and growth.task:
@@ -130,7 +130,7 @@ class OpenFiles:
         return bool(catching_up or under_way)
 
     async def stop(self) -> None:
-        """The kernel is made to drop nothing more when this returns."""
+        """Cancel all invalidations, and start no more."""
         self.revalidate, self.take_back = None, _nothing_cached
         await self._invalidations.cancel()
 
@@ -238,7 +238,7 @@ class OpenFiles:
             self._written.released(opened.ino)
 
     def _count_writer(self, handle: FileHandle, *, writing: bool) -> None:
-        """Whether the handle counts among those that may still write."""
+        """Start or stop counting the handle among the file's writers."""
         if handle.counted == writing or self._written is None:
             return
         handle.counted = writing
@@ -248,8 +248,7 @@ class OpenFiles:
             self._written.write_back.closed(handle.opened.ino)
 
     def close_flushed(self, ino: int) -> None:
-        """The file is about to get another name: handles that were closed, and whose release is still to come, write no
-        more."""
+        """Before a rename or link: flushed handles stop counting as writers, so the content is queued first."""
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
             if handle.flushed:
@@ -262,8 +261,8 @@ class OpenFiles:
         self._cached_keys[ino] = None
 
     def _refresh(self, opened: OpenInode, node: Node, counter: int) -> None:
-        """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
-        is another one while a program has the file locked."""
+        """Switch a clean file to the library's content as of the change counter `counter`. If others replaced a file
+        that a program here has locked, pin the old content instead."""
         contents = self._view.content(node)
         if opened.key is not None and opened.seen == CHANGED_HERE:
             self.invalidate_pages(opened.ino)
@@ -281,8 +280,8 @@ class OpenFiles:
 
     def stale(self) -> Iterator[Invalidation | None]:
         """As `KernelCache.stale`, for the pages of open files. The kernel itself drops them only when it learns of
-        another size or date, and for a mapping it never asks. The next read changes to the new content, not this: a
-        program could lock the file before its pages are dropped, and read parts of both."""
+        another size or date, and for a mapping it never asks. The next read switches to the new content, not this
+        method: a program could lock the file before its pages are dropped, and read parts of both contents."""
         for opened in list(self._open.values()):
             before = opened.pages_key
             if self._dirty(opened.ino) is not None:
@@ -296,8 +295,8 @@ class OpenFiles:
             yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
 
     def as_read(self, node: Node) -> Node:
-        """The node of the content that programs read. From now on that is the one whose size the kernel is sent here: a
-        program that locks the file after it has asked for the size reads no older one."""
+        """The node to report to the kernel. An open file switches to the content whose size is reported here, so a
+        program that locks the file after asking for its size reads no older content."""
         opened = self._open.get(node.ino)
         if opened is None:
             return node
@@ -325,8 +324,7 @@ class OpenFiles:
         await self.take_back(stale)  # which `stop` replaces
 
     async def _unpin_when_unlocked(self, opened: OpenInode) -> None:
-        """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
-        kernel has nothing of the one before."""
+        """Switch a pinned file to its new content once the lock is gone and the kernel has no old pages."""
         pause = LOCK_POLL_SECONDS
         while opened.is_pinned:
             await asyncio.sleep(pause)
@@ -339,14 +337,14 @@ class OpenFiles:
                 self._unpin(opened)
 
     def _unpin(self, opened: OpenInode) -> None:
-        """The lock is gone, and the kernel has nothing of the file."""
+        """Switch to the library's present content. The lock must be gone, and the kernel must drop its pages."""
         opened.is_pinned = False
         with suppress(NotFound):
             opened.node = self._view.get(opened.ino)
             self._use(opened, self._view.content(opened.node))
 
     def _use_base(self, opened: OpenInode, dirty: DirtyFile) -> None:
-        """From now on read the content below the changes made here."""
+        """Switch to the base of a dirty file."""
         opened.seen, opened.changed = CHANGED_HERE, dirty
         opened.is_pinned = False
         self._use(opened, dirty.base)
@@ -356,7 +354,7 @@ class OpenFiles:
         return hash(contents.data) if isinstance(contents, Inline) else content_key(contents)
 
     def _use(self, opened: OpenInode, contents: Inline | VersionReference) -> None:
-        """From now on these are the library's bytes of an open file."""
+        """Read the file's stored bytes from `contents` from now on."""
         key = self._key(contents)
         if key == opened.key:
             return
@@ -366,7 +364,7 @@ class OpenFiles:
         else:
             opened.content = self.reader.open(contents)
         if opened.key is None:
-            pass  # `open` looks whether the kernel's pages are of this one
+            pass  # `open` checks whether the kernel's pages are of this content
         elif opened.seen == CHANGED_HERE and self._cached_keys.get(opened.ino) is not None:
             self._cached_keys[opened.ino] = key  # the changes went through the kernel's pages
         else:
@@ -442,7 +440,7 @@ class OpenFiles:
         content, inline = opened.content, opened.inline
         whole = bytearray(pieces[-1].end - offset)
         below = []
-        for piece in pieces:  # the journal's part first: what waits below must not see it go
+        for piece in pieces:  # the journal first: its records may be settled while the base is read
             if piece.seq > 0:
                 whole[piece.start - offset : piece.end - offset] = self._written.read_piece(piece)
             elif piece.seq == BASE:
@@ -486,8 +484,8 @@ class OpenFiles:
         return self._size_locks.setdefault(ino, asyncio.Lock())
 
     async def drop_old_pages(self, opened: OpenInode) -> None:
-        """After a write past the kernel's pages. The kernel drops what it has when the write begins, and not what
-        others read until the end. Source: generic_file_direct_write in the kernel's mm/filemap.c."""
+        """Call it after a direct write. The kernel drops cached pages when such a write begins, but not those that
+        other programs read until it ends. Source: generic_file_direct_write in the kernel's mm/filemap.c."""
         if opened.dropped_reads != opened.cached_reads:
             await asyncio.wait({self._invalidations.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
 
@@ -498,7 +496,7 @@ class OpenFiles:
         opened.dropped_reads = max(opened.dropped_reads, reads)
 
     def attributes_changed(self, node: Node) -> None:
-        """A program of this machine changed them."""
+        """A program of this machine changed the file's attributes."""
         opened = self._open.get(node.ino)
         if opened is not None:
             opened.node = node
@@ -510,8 +508,8 @@ class OpenFiles:
             self.ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
-        """Reserve room for [start, end), or make it zeros, as the flags of fallocate(2) in `mode` say. Raises: OSError,
-        CollectiveError."""
+        """Reserve space for [start, end), or make it zeros, as the flags of fallocate(2) in `mode` say. Raises:
+        OSError, CollectiveError."""
         async with self.changing(node) as written, self._size_lock(node.ino):
             if mode & (PUNCH_HOLE | ZERO_RANGE):
                 zeros_end = min(end, (await self._leased(node)).size_bytes)
@@ -529,8 +527,8 @@ class OpenFiles:
 
     @asynccontextmanager
     async def changing(self, node: Node) -> AsyncIterator[FileContents]:
-        """The content of a file is changed inside, whether a program has it open or not. Raises: OSError (EISDIR,
-        EROFS)."""
+        """Count as a writer of the file inside the block, whether a program has it open or not. Raises: OSError
+        (EISDIR, EROFS)."""
         if node.is_directory:
             raise OSError(errno.EISDIR, "a directory")
         if self._written is None:
@@ -546,7 +544,7 @@ class OpenFiles:
             self._written.write_back.closed(node.ino)
 
     async def _leased(self, node: Node) -> Node:
-        """The file as it is, which no other mount changes until the caller's next `await`."""
+        """Acquire the file's lease, and return its present node; valid until the caller's next `await`."""
         assert self._written is not None
         await self._written.acquire_lease(node)
         with suppress(NotFound):  # removed while it is open: no other home changes it
@@ -554,7 +552,7 @@ class OpenFiles:
         return node
 
     def reserved_bytes(self, ino: int) -> int:
-        """Of the room that was reserved for a file, what is not filled yet."""
+        """The space that is reserved for a file and not filled yet."""
         return self._written.write_back.dirty.need.reserved.left_of(ino) if self._written is not None else 0
 
     def flush(self, number: int) -> None:
@@ -582,6 +580,6 @@ def _reads_base(pieces: list[Piece] | None) -> bool:
 
 
 def _may_be_mapped(opened: OpenInode, offset: int) -> bool:
-    """Whether a write may be of pages that were changed in a mapping: they come through any handle that may write, also
+    """Whether a write may be the write-back of mapped pages: the kernel sends those through any writable handle, also
     one that appends."""
     return offset % PAGE_BYTES == 0 and any(handle.flags & os.O_ACCMODE == os.O_RDWR for handle in opened.handles)

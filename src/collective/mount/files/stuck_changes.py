@@ -26,7 +26,7 @@ FIRST_NUMBER = 10**9  # `pending` also lists the changes in the write queue, whi
 
 
 class StuckChanges:
-    """Those of one mount."""
+    """The stuck changes of one mount."""
 
     def __init__(self, view: TreeView, write_back: WriteBack, files: OpenFiles, observer: Observer) -> None:
         self._view = view

@@ -31,7 +31,7 @@ from collective.mount.journal.recovery import recover
 from collective.mount.journal.segments import disk_failure, list_segments
 from collective.mount.journal.space import JournalSettings
 
-PROBED_SECONDS = 0.02  # a process that looks at a lock has it for some microseconds
+PROBED_SECONDS = 0.02  # a process that probes a lock holds it for some microseconds
 OWN_SECONDS = 1.0  # … but longer on a busy machine, and a mount must not pass over its own journal for that
 RECOVERY_SECONDS = 5.0  # how long a recovery process that was asked to end is waited for
 POLL_SECONDS = 0.005
@@ -72,7 +72,7 @@ class JournalLock:
         return True
 
     def release(self) -> None:
-        """Others may have it."""
+        """Unlock the journal."""
         self._released.set()
         os.close(self._descriptor)
 
@@ -85,8 +85,8 @@ class JournalLock:
 
 
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
-    """The journals that may hold something unsent, by number: whether a process has each. `unreadable_journals` are
-    left out, so that they do not hold up the others. Raises: Unreachable (out of descriptors or memory)."""
+    """The journals that may hold unsent changes, by number: whether each is locked. `unreadable_journals` are left out,
+    so that they do not hold up the others. Raises: Unreachable (out of descriptors or memory)."""
     return JournalWatch(folder).look(0.0)
 
 
@@ -234,7 +234,7 @@ class JournalFolder:
         return self._open() if await self._take(number, PROBED_SECONDS, for_recovery=True) else None
 
     def release(self) -> None:
-        """Others may have it; the journal is closed already."""
+        """Unlock the journal, which must be closed already."""
         assert self._lock is not None, "a journal was opened"
         self._lock.release()
 

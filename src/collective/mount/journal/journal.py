@@ -1,17 +1,17 @@
 """The mount's journal (write-ahead log): every change is one record here before it is shown or acknowledged.
 
-Theory: a record is in the page cache when its append returned, so it survives the death of every process here; after
-`sync` it survives the machine's. Small records are appended at once, by the event loop. Data of 256 KiB and more gets
-its space at once, is filled in by a thread, and counts when the small record that names it follows. So the order of
-records is the order in which changes were acknowledged, and what a crash leaves is a prefix of it.
+Theory: a record is in the page cache when its append returns, so it survives a crash of any process; after `sync` it
+survives a power failure. Small records are appended at once, by the event loop. Data of 256 KiB and more gets its space
+at once, is filled in by a thread, and counts when the small record that names it follows. So the order of records is
+the order in which changes were acknowledged, and a crash leaves a prefix of it.
 
     appended -> settled (the coordinator's database shows the change) -> its segment is deleted, once all in it is
                                                                          settled and a sync has made that durable
 
 After a crash `recovered` has what was appended and not settled, in order. Settlements, and records that only a later
-one needs, are *held* and written with the next record, so that one write serves many. When a settlement is lost in a
-crash, its changes are sent again and absorbed. Segments are deleted oldest first; the few live records that prevent it
-are written again behind the newest (`live_records`).
+one needs, are *held* (buffered) and written with the next record, so that one write serves many. If a settlement is
+lost in a crash, its changes are sent again, without effect. Segments are deleted oldest first; compaction copies the
+few live records that prevent this to the newest segment (`live_records`).
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ class Journal:
         self._next_seq = found.next_seq + 1  # after the boot record
         self.space = JournalSpace(folder, settings, sum(segment.end for segment in found.segments))
         self.pauses = IdleBackoff()
-        """Of work on what the journal holds; over at the next record."""
+        """Between the ticks of write-back; the next record ends a pause."""
         self._compacting = False
-        self._unrecorded: list[int] = []  # settled in memory, said with the next record
+        self._unrecorded: list[int] = []  # settled in memory, written with the next record
         self._held: list[Buffer] = []
         # Kept apart from `_held`: they directly precede their settlement, and may exceed IOV_MAX unless joined.
         self._held_rewrites: list[Buffer] = []
@@ -81,7 +81,7 @@ class Journal:
         self._sync = SegmentSync(folder, self._in_thread, observer)
         self._freed = asyncio.Event()
         self.on_pressure: Callable[[], None] = lambda: None
-        """Called when a writer waits for room."""
+        """Called when a writer waits for space."""
         for record in found.records:
             data = (record.segment, record.position, record.size_bytes) if isinstance(record, WriteRecord) else ()
             self._live.put(record.seq, found.segment_of[record.seq], *data)
@@ -104,12 +104,12 @@ class Journal:
 
     @property
     def unsettled_count(self) -> int:
-        """Records that still count: what was changed and is not the coordinator's yet."""
+        """The number of live records."""
         return len(self._live)
 
     @property
     def live_bytes(self) -> int:
-        """About what it would take to write all that still counts again."""
+        """About what it would take to write all live records again."""
         return self._live.size_bytes
 
     @property
@@ -137,9 +137,9 @@ class Journal:
         unowned: Callable[[], bool] = lambda: False,
         store_id: bytes = b"",
     ) -> int:
-        """Data of a file; its seq. `unowned`, asked when the record is made: the file has no name any more and goes
-        with this process. `store_id`: in place of a base record, of a file that lies there and has nothing so far; for
-        less than THREAD_BYTES alone. Waits for room first. Raises: Full, Unreachable."""
+        """Journal a write; returns its seq. Waits for space first. `unowned` is called when the record is made: whether
+        the file has no name, so that the record is never recovered. `store_id`: for the first write of an empty file,
+        in place of a base record; only below THREAD_BYTES. Raises: Full, Unreachable."""
         view = memoryview(data)
         assert not store_id or len(view) < THREAD_BYTES
         await self.wait_for_space(len(view))
@@ -154,7 +154,7 @@ class Journal:
         return self._append(Kind.TRUNCATE, flags, records.pack_truncate(ino, size_bytes, time_ns))
 
     def append_base(self, record: BaseRecord) -> int:
-        """What a file's extents lie on; its seq (the record's own is ignored). Raises: Full, Unreachable."""
+        """Journal a file's base; returns its seq (the record's own is ignored). Raises: Full, Unreachable."""
         return self._append(Kind.BASE, records.PROVISIONAL if record.provisional else 0, record.encode())
 
     def hold_base(self, record: BaseRecord) -> int:
@@ -162,7 +162,7 @@ class Journal:
         return self._hold(Kind.BASE, records.PROVISIONAL if record.provisional else 0, record.encode())
 
     def hold_flush(self, record: FlushRecord | FillRecord) -> int:
-        """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
+        """Hold the record of a content that is sent after the next `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
 
     def prepare_hold(self, size_bytes: int = 0) -> None:
@@ -203,8 +203,7 @@ class Journal:
         self._drop_settled()
 
     def disown(self, seqs: Iterable[int]) -> None:
-        """These records end with this process: readable until they are settled, never recovered once the next is
-        written."""
+        """These records stay readable until they are settled, but are not recovered once the next record is written."""
         self._unrecorded += self._live.disown(seqs)
 
     # ------------------------------------------------------------ reading back
@@ -224,7 +223,7 @@ class Journal:
 
         await self._in_thread({segment for segment, _, _ in places}, read_all)
 
-    # ------------------------------------------------------------ safe, and room
+    # ------------------------------------------------------------ durability and space
 
     async def sync(self) -> None:
         """Returns when everything appended before is on the disk; callers that wait at the same time share one sync.
@@ -239,13 +238,13 @@ class Journal:
 
     @property
     def failure(self) -> CollectiveError | None:
-        """Why nothing more is accepted."""
+        """The error of a failed sync; nothing is accepted until `repair` succeeds."""
         return self._sync.failure
 
     async def repair(self) -> None:
-        """After a failed sync: go on when the disk works again and nothing is lost. To be repeated. Raises: as
-        `sync`."""
-        if self._unfinished_blobs:  # what is written anew would be put over them: they fail first, and none begins
+        """After a failed sync: accept records again if the disk works and nothing is lost. Call it periodically.
+        Raises: as `sync`."""
+        if self._unfinished_blobs:  # a repair would overwrite them; they soon fail, and no new one begins
             return self._sync.check()
         return await self._sync.repair(self._segments)
 
@@ -259,8 +258,8 @@ class Journal:
         return (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_space(size_bytes)
 
     async def wait_for_space(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` more of data fit into the bound and MOST_RECORDS; 0: until a change of names does,
-        which may exceed both. Raises: Full after the deadline."""
+        """Wait until `size_bytes` more of data fit into the size limit and MOST_RECORDS. With 0, wait until a change of
+        names fits, which may exceed both. Raises: Full after the deadline."""
         if self.fits(size_bytes):
             return
         hint = "`collective status` says what holds its changes up, or which disk is full"
@@ -286,7 +285,7 @@ class Journal:
             try:
                 await asyncio.wait_for(self._freed.wait(), min(left, SPACE_POLL_SECONDS))
             except TimeoutError:
-                continue  # others may have made room on the disk
+                continue  # other programs may have freed disk space
 
     def _has_space(self, size_bytes: int) -> bool:
         fits = self.space.measure(size_bytes)
@@ -304,8 +303,8 @@ class Journal:
             raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
 
     async def compact(self) -> bool:
-        """Free the oldest segment by writing its live records again, where that is worth it; whether it was freed. To
-        be repeated. Raises: Full, Unreachable, Corrupt (the disk); nothing is lost then."""
+        """Free the oldest segment by copying its live records forward, if that is worth it. Call it again while it
+        returns True. Raises: Full, Unreachable, Corrupt (the disk); nothing is lost then."""
         if self._compacting or len(self._segments) <= 1 or not self.space.is_worth_compacting(self._live.size_bytes):
             return False
         number, oldest = min(self._segments.items())
@@ -336,7 +335,7 @@ class Journal:
         self._append(one.kind, flags, payload, data_bytes=one.data_bytes, seq=one.seq)
 
     async def close(self) -> None:
-        """Sync and close; what is not settled is recovered by the next one. An empty journal's folder is deleted."""
+        """Sync and close. The next process recovers the live records; without any, the segments are deleted."""
         try:
             if self._sync.failure is None:
                 await self.sync()
@@ -378,8 +377,8 @@ class Journal:
             self._active = self._new_segment(self._active.number + 1)
 
     def _write(self, *parts: Buffer) -> None:
-        """What is held or settled goes first. When that is lost, changes are sent again without effect."""
-        # a removed file's records are disowned and then settled, and the ballast has room for each once
+        """Append the parts, after the held records and settlements. Losing those only repeats changes."""
+        # a removed file's records are disowned and then settled, and the ballast has space for each once
         seqs = [*dict.fromkeys(self._unrecorded)]
         settled = records.pack_settled(seqs or [0]) if seqs or self._held_rewrites else ()  # it commits the rewrites
         self.space.grown(self._active.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))

@@ -1,11 +1,11 @@
-"""Finds the records of a journal that still count, and compacts the journal.
+"""Indexes the live (unsettled) records of a journal, and reads them for compaction.
 
-Theory: segments are deleted oldest first, because a settlement counts for records before it. So one content that cannot
-be sent for long would keep everything behind it. Once the journal is beyond half its bound while little of it counts,
-the oldest segment's live records are appended again under their own seqs, the copies made durable, and the segment is
-deleted. A reader of the journal may find a record more than once: the last place counts, and the order
-is that of seqs. Data in a blob becomes data of its record. At most a quarter of the bound is moved for each quarter
-that comes free, so the journal writes each byte twice at most, on average.
+Theory: segments are deleted oldest first, because a settlement refers to records before it. So one content that cannot
+be sent for long would keep all later segments. Once the journal is more than half full and little of it is live, the
+oldest segment's live records are appended again under their own seqs, the copies are synced, and the segment is
+deleted. A reader may find a record more than once: the last copy counts, and the order is that of seqs. A blob's data
+is copied into its write record. At most a quarter of the size limit is moved for each quarter that is freed, so the
+journal writes each byte twice at most, on average.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class LiveRecords:
         return len(self._places) - len(self._disowned)
 
     def put(self, seq: int, number: int, data_number: int = 0, position: int = 0, size_bytes: int = 0) -> None:
-        """The record stands in segment `number`, its data in `data_number` (0: the same); also of one that moved."""
+        """Index a new or copied record: it is in segment `number`, its data in `data_number` (0: the same)."""
         if seq in self._places:
             self.drop((seq,))
         self._places[seq] = RecordLocation(number, data_number or number, position, size_bytes)
@@ -64,7 +64,7 @@ class LiveRecords:
             self._segments[data_number].live += 1
 
     def drop(self, seqs: Iterable[int]) -> list[int]:
-        """They count no more. Returns those that did."""
+        """Remove records from the index. Returns those that were live."""
         gone = []
         for seq in seqs:
             if (place := self._places.pop(seq, None)) is not None:
@@ -91,7 +91,7 @@ class LiveRecords:
         return self._segments[place.data_number], place.position + skip
 
     def seqs_in(self, number: int) -> Set[int]:
-        """The seqs that a segment is kept for."""
+        """The live records that lie in a segment, or whose data does."""
         return {seq for seq, place in self._places.items() if number in (place.number, place.data_number)}
 
     def is_disowned(self, seq: int) -> bool:
@@ -99,7 +99,7 @@ class LiveRecords:
         return seq in self._disowned
 
     def segments_of(self, seqs: Iterable[int]) -> set[Segment]:
-        """Where these and their data stand."""
+        """The segments of these records and of their data."""
         return {
             self._segments[number]
             for seq in seqs
@@ -119,10 +119,10 @@ class LiveRecord:
 
 
 def read_live_records(places: Mapping[Segment, int], seqs: Collection[int]) -> Sequence[LiveRecord]:
-    """The records of these seqs, in order; `places` are the segments that they and their data stand in, and where each
-    ended. Raises: Corrupt, Unreachable."""
+    """The records of these seqs, in order. `places` maps the segments of the records and their data to their ends.
+    Raises: Corrupt, Unreachable."""
     segments = {segment.number: segment for segment in places}
-    last = {  # the last place counts: what an earlier one names may be gone
+    last = {  # the last copy counts: the blob of an earlier one may be deleted
         header.seq: (segment, header, begin)
         for segment, end in sorted(places.items(), key=lambda place: place[0].number)
         for header, begin in segment.walk(end)

@@ -3,7 +3,7 @@
     record  = u32 payload length, u8 kind, u8 flags, u16 zero, u64 seq, 8 bytes of checksum, payload
     checksum = the first 8 bytes of BLAKE3 over the 16 bytes before it and the payload (of a blob: those 16 alone)
 
-A *blob* is room for data that a thread fills while smaller records go on behind it; the write record that names it
+A *blob* is space for data that a thread fills while smaller records go on behind it; the write record that names it
 comes only when it is filled, and carries the data's own checksum.
 """
 
@@ -100,11 +100,11 @@ class TruncateRecord(NamedTuple):
 
 
 class BaseRecord(NamedTuple):
-    """What an inode's dirty extents lie on: `content` as it stood, or as a flush made it. (Where that was nothing the
-    first write says so itself.)
+    """The content under an inode's dirty extents: the library's, or the result of a flush. (For an empty file the first
+    write record says that instead.)
 
-    Records up to seq `upto` are in `content` already, but for the bytes in [keep_start, keep_end). `size_bytes` and
-    `mtime_ns` are the file's, which may be longer than `content` by bytes that are in the journal alone.
+    Records up to seq `upto` are in `content` already, except for the bytes in [keep_start, keep_end). `size_bytes` and
+    `mtime_ns` are the file's, which may be longer than `content` by bytes that only the journal has.
     """
 
     seq: int
@@ -134,9 +134,9 @@ class BaseRecord(NamedTuple):
 
 
 class FlushRecord(NamedTuple):
-    """The very operation that carries an inode's content up to seq `upto` (but for [keep_start, keep_end)),
-    written before it is sent. `place` is its place in the order of changes; `create_seq` the create it was merged into,
-    or 0; `last`: the file was closed, and is as long as the content."""
+    """The operation that carries an inode's content up to seq `upto` (except [keep_start, keep_end)), journalled before
+    it is sent. `place`: the seq of the change that it follows. `create_seq`: the create that it was merged into, or 0.
+    `last`: the file was closed, and is as long as the content."""
 
     seq: int
     ino: int
@@ -192,7 +192,7 @@ def pack_record(kind: Kind, flags: int, seq: int, *parts: Buffer) -> list[Buffer
 
 
 def pack_blob_header(size_bytes: int) -> bytes:
-    """Before so many bytes of room."""
+    """The header of a blob of this size."""
     head = _HEAD.pack(size_bytes, Kind.BLOB, 0, 0, 0)
     return head + checksum(head)
 
@@ -206,7 +206,7 @@ def unpack_header(raw: Buffer) -> Header:
 
 
 def verify(header: Header, raw_header: bytes, payload: Buffer) -> None:
-    """That a record is as it was written. Raises: Corrupt."""
+    """Check a record's checksum. Raises: Corrupt."""
     if checksum(raw_header[: _HEAD.size], payload) != header.checksum:
         raise Corrupt("a record's checksum does not hold")
 

@@ -33,7 +33,7 @@ from collective.mount.journal.segments import SEGMENT_HEAD_BYTES, SYNC_FAILED, S
 
 @dataclass
 class Recovery:
-    """`records` live, by seq; `segment_of` where each stands; `segments` open, cut to what counts."""
+    """`records`: the live ones, in order. `segment_of`: by seq. `segments`: open, and cut to the valid prefix."""
 
     records: list[Record] = field(default_factory=list)
     segment_of: dict[int, int] = field(default_factory=dict)
@@ -87,7 +87,7 @@ class _Scan:
     def _add(self, record: Record, segment: Segment, begin: int) -> None:
         if isinstance(record, WriteRecord):
             if record.segment < self._first_segment:
-                return  # its data is deleted, so it was settled, even if the process died before it wrote that down
+                return  # its data is deleted, so it was settled, even if the settlement was never written
             if record.blob_checksum:
                 self.blobs.append((record, segment, begin))
         if isinstance(record, OperationRecord) and self.live.get(record.seq, record) != record:
@@ -163,8 +163,7 @@ class JournalSnapshot:
 
 
 def verify_segments(segments: Mapping[int, tuple[Segment, int]]) -> None:
-    """Read segments that are in use, each up to an end, and what their records say of large data. Raises: Corrupt,
-    Unreachable."""
+    """Verify the records and blobs of segments in use, each up to its given end. Raises: Corrupt, Unreachable."""
     for number, (segment, end) in segments.items():
         read = replace(segment, end=SEGMENT_HEAD_BYTES)
         for header, payload, begin in read.scan():
@@ -180,7 +179,7 @@ def verify_segments(segments: Mapping[int, tuple[Segment, int]]) -> None:
 
 
 def _cut_at_torn_blob(segments: list[Segment], scan: _Scan, observer: Observer) -> bool:
-    """Cut the segments before the first record whose blob is not what it says; whether there is one."""
+    """Cut the journal before the first record whose blob fails its checksum; whether there is one."""
     by_number = {segment.number: segment for segment in segments}
     for record, segment, begin in scan.blobs:
         source = by_number.get(record.segment)

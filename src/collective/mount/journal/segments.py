@@ -33,7 +33,7 @@ COPY_BYTES = 1 << 20
 
 
 def disk_failure(error: OSError, what: str) -> CollectiveError:
-    """The kind of what the disk said."""
+    """Map a disk's error to Full or Unreachable."""
     failure = disk_error(error, what)
     return failure if isinstance(failure, Full) else Unreachable(failure.message, failure.hint)  # it is tried again
 
@@ -99,11 +99,11 @@ class Segment:
         return self.end - begin
 
     def write_at(self, position: int, parts: Sequence[Buffer]) -> int:
-        """How many bytes they have. Raises: Full, Unreachable."""
+        """Write the parts; returns their size. Raises: Full, Unreachable."""
         total = sum(map(len, parts))  # type: ignore[arg-type]
         try:
             done = os.pwritev(self.descriptor, parts, position)
-            if done != total:  # a short write is how a full disk begins; the rest says it, or succeeds
+            if done != total:  # a short write hints at a full disk: writing the rest raises that, or succeeds
                 rest = memoryview(b"".join(parts))
                 while done < total:
                     done += os.pwrite(self.descriptor, rest[done:], position + done)
@@ -173,13 +173,14 @@ class Segment:
             return False
 
     def write_anew(self) -> None:
-        """Have the next sync write all of it, also what the kernel takes for written. Raises: Full, Unreachable."""
+        """Write all bytes again, so that the next sync covers pages that the kernel marked clean after a failed one.
+        Raises: Full, Unreachable."""
         end = min(self.end, os.fstat(self.descriptor).st_size)  # large data at the end may not be there yet
         for position in range(0, end, COPY_BYTES):
             self.write_at(position, [self.read(position, min(COPY_BYTES, end - position))])
 
     def cut(self) -> None:
-        """Forget what lies behind `end`, for good. Raises: Unreachable."""
+        """Truncate the file at `end`, durably. Raises: Unreachable."""
         try:
             os.ftruncate(self.descriptor, self.end)
             os.fsync(self.descriptor)
@@ -187,7 +188,7 @@ class Segment:
             raise disk_failure(error, f"{self.path} cannot be cut") from error
 
     def remove(self) -> None:
-        """Close and delete. Raises: nothing; a file that stays is found settled by the next start."""
+        """Close and delete. Never raises: the next process finds all records of a leftover file settled."""
         self.close()
         with suppress(OSError):
             self.path.unlink()

@@ -11,7 +11,7 @@ from pathlib import Path
 from collective.core.errors import Full
 from collective.core.sizes import GIB, KIB, MIB
 
-CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two looks at the free disk
+CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two checks of the free disk space
 
 LEAST_SEGMENT_BYTES = MIB
 SEGMENTS = 8  # that a full journal has at least
@@ -39,24 +39,24 @@ class JournalSettings:
     when it is full."""
 
     deadline_seconds: float = 25.0
-    """How long a writer waits for room before it gets ENOSPC; less than the mount's own deadline, which says EIO."""
+    """How long a writer waits for space before it gets ENOSPC; less than the mount's own deadline, which says EIO."""
 
     def disk(self, folder: Path) -> tuple[int, int]:
-        """What the disk of a folder has free, and what the journal leaves of that. Raises: OSError."""
+        """The free bytes of a folder's disk, and how many of them the journal must leave free. Raises: OSError."""
         disk = os.statvfs(folder)
         total, free = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
         return free, min(self.reserve_bytes, int(total * self.reserve_share))
 
 
 class JournalSpace:
-    """`total_bytes` of all segments, and whether more may come. What is set down (nothing of it counts, and its file
-    goes with the next sync) takes room, and is no reason to hurry."""
+    """The size of all segments, and whether more may be appended. A *retired* segment has no live records and is
+    deleted by the next sync: it counts against the limit, but not towards `half_full`."""
 
     def __init__(self, folder: Path, settings: JournalSettings, total_bytes: int) -> None:
         self._folder = folder
         self._settings = settings
         self.total_bytes = total_bytes
-        self._in_use_bytes = total_bytes  # without the segments that are set down
+        self._in_use_bytes = total_bytes  # without the segments that are retired
         self._set_limit(settings.bound_bytes)
         self._bytes_until_measure = 0
         self.node_reserve_bytes = 0
@@ -108,16 +108,16 @@ class JournalSpace:
         self._in_use_bytes -= size_bytes
 
     def deleted(self, size_bytes: int) -> None:
-        """What was set down is gone."""
+        """A retired segment was deleted."""
         self.total_bytes -= size_bytes
 
     def fits(self, size_bytes: int) -> bool:
-        """Whether so many more are within the bound, as far as is known; looks at the disk now and then."""
+        """Whether so many more bytes are within the last measured limit; False when `measure` is due."""
         return self._bytes_until_measure > 0 and self.total_bytes + size_bytes <= self._limit
 
     def measure(self, size_bytes: int) -> bool:
-        """As `fits`, by what the disk has free now. The journal takes at most half of what that can give:
-        on the disk of a node each byte must be stored once more before the journal lets it go."""
+        """As `fits`, after computing the limit from the disk's free space. The journal takes at most half of what is
+        available: on a node's disk each byte is stored a second time before the journal can drop it."""
         free, reserve = self._settings.disk(self._folder)
         on_disk = self.total_bytes + free - max(reserve, self.node_reserve_bytes)
         self._set_limit(max(0, min(self._settings.bound_bytes, on_disk // 2)))
@@ -127,18 +127,18 @@ class JournalSpace:
     def _set_limit(self, size_bytes: int) -> None:
         self._limit = size_bytes
         self.segment_bytes = min(self._settings.segment_bytes, max(LEAST_SEGMENT_BYTES, size_bytes // SEGMENTS))
-        """After how much a new segment begins: the disk gets whole ones back, so they are small where it has little."""
+        """The size at which a new segment begins. Space is freed by segments, so they are small on a tight disk."""
 
     @property
     def half_full(self) -> bool:
-        """Whether what is in it should be sent soon."""
+        """Whether the journal's contents should be sent soon."""
         return self._in_use_bytes > self._limit // 2
 
     def is_worth_compacting(self, live_bytes: int) -> bool:
-        """Whether it is half full while what counts in it is at most a quarter: writing that again frees more."""
+        """Whether the journal is half full while its live records take at most a quarter of the limit."""
         return self.half_full and live_bytes <= self._limit // 4
 
     @property
     def over_hard_limit(self) -> bool:
-        """Even small changes must stop: they may pass the bound, which is the data's, by two segments."""
+        """Whether even changes of names must stop. They may exceed the limit for data by two segments."""
         return self._in_use_bytes > self._limit + 2 * self._settings.segment_bytes

@@ -5,10 +5,10 @@ record lost, a mount that recovers the journal would find incomplete groups (a c
 changes without their base). So a *settled* segment is only noted here, and deleted when a sync has made everything
 durable that was written before.
 
-The kernel tells of a failed sync once, and takes what it dropped for written. So nothing is safe after it, and nothing
-more is accepted, until all that counts was read, found whole and written anew: by `repair`, or by the next process
-(`recovery`), to which a file beside the segments says so. That need not outlive the machine's run, since then the disk
-alone is read.
+The kernel reports a failed sync once, and then treats the pages that it dropped as written. So the journal accepts
+nothing more until all segments were read, verified and written again: by `repair`, or by the next process (`recovery`),
+which finds a marker file beside the segments. The marker need not survive a reboot, since the page cache does not
+either.
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ InThread = Callable[[set[Segment], Callable[[], None]], Awaitable[None]]
 
 
 class SegmentSync:
-    """One journal's. `settled` are segments of which nothing counts, oldest first; their files are there still."""
+    """Syncs one journal. `settled` are the segments without live records that still have files, oldest first."""
 
     def __init__(self, folder: Path, in_thread: InThread, observer: Observer) -> None:
         self._folder = folder
         self._in_thread = in_thread
         self._observer = observer
         self._lock = asyncio.Lock()
-        self._under_way = threading.Lock()  # a sync that was given up goes on
+        self._under_way = threading.Lock()  # the thread of a cancelled sync keeps running
         self.new_files = True
         self.settled: list[Segment] = []
         self.failure: CollectiveError | None = None
-        """Why nothing can be made safe now: what the kernel dropped after a failed sync cannot be known."""
+        """The error of a failed sync, until it is repaired."""
         self._repair_at = 0.0
 
     def check(self) -> None:
@@ -54,9 +54,9 @@ class SegmentSync:
             raise self.failure.bare()
 
     async def run(self, segments: Mapping[int, Segment]) -> Sequence[Segment]:
-        """Everything appended to these before is on the disk when this returns; those who wait together share one sync.
-        What is settled is synced too: after a power failure its name may be there still, and torn it would end what
-        counts. The segments whose files went. Raises: Unreachable."""
+        """Make everything durable that was appended so far; concurrent callers share one sync. Returns the settled
+        segments that were deleted. Those are synced too: a power failure may bring a deleted file back, and a torn one
+        would cut off recovery. Raises: Unreachable."""
         settled = self.settled[:]
         until = [(segment, segment.writes) for segment in (*settled, *segments.values())]
         async with self._lock:
@@ -79,8 +79,8 @@ class SegmentSync:
             return gone
 
     async def repair(self, segments: Mapping[int, Segment]) -> None:
-        """After a failed sync: when the disk works again, have it write all that these hold, and go on. Raises: the
-        failure, while it does not, and when something is lost: the next process then finds out what is left."""
+        """After a failed sync: verify, rewrite and sync all segments. Raises: the failure, while the disk fails or if
+        records are lost; the next process then recovers what is left."""
         now = asyncio.get_running_loop().time()
         if self.failure is None or now < self._repair_at:
             return self.check()
@@ -119,7 +119,7 @@ class SegmentSync:
             self.check()
             try:
                 _sync_segments(waiting, folder)
-            except OSError as error:  # kept here: nobody may wait for it any more
+            except OSError as error:  # recorded in the thread: the caller may have been cancelled
                 self.failure = disk_failure(error, "the mount's journal could not be made safe")
                 self._observer.error("journal.sync_failed", reason=self.failure.message)
                 with contextlib.suppress(OSError):

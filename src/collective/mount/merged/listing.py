@@ -39,7 +39,7 @@ class Entry(NamedTuple):
 
 
 def name_key(name: bytes) -> bytes:
-    """What names have in common that are one."""
+    """The normal form of a name: names with the same key are merged."""
     if name.isascii():
         return name.lower()
     text = unicodedata.normalize("NFC", name.decode(errors="surrogateescape"))
@@ -47,8 +47,8 @@ def name_key(name: bytes) -> bytes:
 
 
 def merge_listings(folder: bytes, sources: Iterable[tuple[bytes, Iterable[Listed]]]) -> dict[bytes, Entry]:
-    """The entries of a folder by `name_key`. `folder` is its own name; `sources` are whose folders it shows, and what
-    is in them, the first home's first."""
+    """The entries of a merged folder by `name_key`. `folder` is its name; `sources` are (owner, entries) of the folders
+    that it shows, in order of precedence."""
     found: dict[bytes, Entry] = {}
     others: list[tuple[bytes, bytes, int, int]] = []  # key, owner, size and ino of files of another size than the first
     for owner, listing in sources:

@@ -1,8 +1,8 @@
 """Chooses the home that a file is read from, where several have it: the one that answers first.
 
-It is chosen when a program opens the file, and stays until the last one has closed it: two homes' files of one name and
-size may still differ, and are never mixed. Some players open a film anew for every read. So the same home goes on for a
-while, unless it does not answer. So does the home whose file is partly in the disk cache.
+The home is chosen when a program opens the file, and stays until the last close: two homes' files of one name and size
+may still differ, and are never mixed. Some players reopen a film for every read, so the same home is preferred for a
+while, unless it does not answer. So is a home whose file is partly in the disk cache.
 
 The kernel keeps a file open while its read-ahead waits, even after the player has ended. So after a failed read the
 home is chosen again for an open file too, and further opens get another inode.

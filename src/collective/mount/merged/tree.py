@@ -1,12 +1,12 @@
 """The DataStores of all homes at and below some paths as one tree.
 
-DataStores stand at their owners' paths, this home's own first, then the others as they came here. A folder shows what
-is in all folders that stand at its path (`listing` says how), its names are compared when they are first asked for, and
-again after a change. That takes a tenth of a second for 100,000 names: `prepare` does it in a thread beforehand, and
-until it is done a large folder is shown as it was.
+DataStores appear at their owners' paths: this home's own first, then the others in the order of their arrival. A folder
+shows the union of all folders at its path (`listing` says how). Its names are merged at first use, and again after a
+change. That takes a tenth of a second for 100,000 names: `prepare` does it in a thread beforehand, and until then a
+large folder is shown as it was.
 
-An inode's number is made of its path, so it stays when another home's file takes the place. While a program has a file
-open the number stays with that file, as on a disk: what takes its place has another until both are closed.
+An inode's number is a hash of its path, so it stays when another home's file takes the place. While a program has a
+file open, the number stays with that file, as on a disk: its replacement has another number until both are closed.
 
 A home that is away hides nothing. Where the newer key of a DataStore has not come yet its folders cannot be listed; one
 that this home may not read is left out.
@@ -67,7 +67,7 @@ class MergedPath(NamedTuple):
 
 
 class _Origin(NamedTuple):
-    """A DataStore, or a folder in one, at the place below the top where it shows."""
+    """A DataStore, or a folder in one. `names` is its path below the top of the merged tree."""
 
     names: tuple[bytes, ...]
     ino: int
@@ -81,7 +81,8 @@ class _Listed(NamedTuple):
 
 
 class _Plan(NamedTuple):
-    """A folder to be read: its number, name, place and the folders that it shows, each with its `folder_state`."""
+    """What a merged folder is read from: the library's folders `inos`, each with its `folder_state`, and the `origins`
+    below it."""
 
     ino: int
     name: bytes
@@ -94,7 +95,7 @@ class _Plan(NamedTuple):
 @dataclass(eq=False)
 class _Folder:
     plan: _Plan
-    counter: int  # of the library's changes, up to which it is right
+    counter: int  # the library's change counter up to which it is current
     entries: dict[bytes, Entry]
     names: list[bytes]  # as shown, sorted …
     keys: list[bytes]  # … and those of the entries in the same order …
@@ -107,7 +108,7 @@ class _Folder:
 
 
 class _Budget:
-    """Limits the names of the folders that are remembered."""
+    """Limits the total number of names in cached folders."""
 
     def __init__(self) -> None:
         self._total = 0
@@ -235,7 +236,7 @@ class MergedTree:
         return self._reader.tree.content(self._source(node))
 
     def _source(self, node: Node) -> Node:
-        """The file of the library that is open as this one, else that which was chosen, else the first."""
+        """The library's file behind this one: the open one, else the chosen one, else the first."""
         if node.ino in self._open:
             return self._reader.tree.get(self._open[node.ino])
         inos = self._entry_of(node.ino).inos
@@ -272,8 +273,7 @@ class MergedTree:
     # ------------------------------------------------------------ files that several homes have
 
     def versions(self, ino: int) -> dict[int, VersionReference]:
-        """The contents of which one is read as this file, by the inode that has it in the library; none, where there is
-        nothing to choose."""
+        """The contents that this file may be read from, by their inos in the library; empty if there is no choice."""
         inos = self._entry_of(ino).inos
         nodes = self._reader.tree.get_many(inos) if len(inos) > 1 else {}
         size_bytes = nodes[inos[0]].size_bytes if inos[0] in nodes else 0
@@ -301,8 +301,8 @@ class MergedTree:
         return self._chosen.get(ino)
 
     def choose(self, ino: int, chosen: int) -> None:
-        """From now on read this file from that inode of the library; under another number, while a different one is
-        open. Raises: NotFound, Refused."""
+        """Read this file from the library's inode `chosen` from now on; under a new number, while another is open.
+        Raises: NotFound, Refused."""
         if self._open.get(ino, chosen) != chosen:
             self.superseded.add(ino)
             place = self._place(ino)
@@ -312,7 +312,7 @@ class MergedTree:
     # ------------------------------------------------------------ folders
 
     async def prepare(self, ino: int, name: bytes = b"") -> None:
-        """Compare the names of a folder and of large ones above it in a thread, if that is to be done; never raises.
+        """Merge the names of a folder, and of large ones above it, in a thread if they are outdated; never raises.
         `name`: the only one that will be looked up."""
         above = ino
         while above in self._places:
@@ -383,7 +383,8 @@ class MergedTree:
         return self._cache(ino, self._read(plan, counter))
 
     def _is_current(self, known: _Folder, plan: _Plan, counter: int) -> bool:
-        """Whether a folder is still as it was read. Sizes decide too, and change without the folder's date."""
+        """Whether a cached folder is still valid; if so, advances its counter. A small folder with several sources
+        never is: merging depends on file sizes, which change without the folder's date."""
         if known.plan != plan or not (known.is_large or len(plan.inos) == 1):
             return False
         known.counter = counter
@@ -521,7 +522,8 @@ class MergedTree:
         return ()
 
     def _free_number(self, number: int, entry: Entry) -> int:
-        """The number under which an entry is open, else that of its path, or the next that no open file has."""
+        """The number under which an entry is open, else its path's `number`, or a rehash of that if another open file
+        has it."""
         last = self._last_opened.get(number, number)
         if self._open.get(last) in entry.inos and last not in self.superseded:
             return last
@@ -606,7 +608,7 @@ class MergedTree:
 
 
 def _file_node(ino: int, first: Node) -> Node:
-    """With one name. A folder has 50,000: a fifth of the time that _replace takes."""
+    """The node under another ino, with a link count of 1. Five times as fast as `_replace`, for large folders."""
     return _new_tuple(Node, (ino, *first[1:8], 1, *first[9:]))
 
 
@@ -632,7 +634,7 @@ def _number(parent: int, key: bytes) -> int:
 
 
 def _with_pauses(names: Sequence[T]) -> Iterator[T]:
-    """Two threads that compute take turns of 5 ms: a film's next block would wait for many of them."""
+    """Release the GIL now and then. Busy threads take turns of 5 ms, and a film's next block would wait for many."""
     for start in range(0, len(names), NAMES_PER_TURN):
         if start:
             time.sleep(PAUSE_SECONDS)

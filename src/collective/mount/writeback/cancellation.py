@@ -61,7 +61,7 @@ def cancel_names(number: int, operations: Sequence[feed_pb2.TreeOperation]) -> d
 
 
 def _remove_instead(old: feed_pb2.TreeOperation, number: int, giver: feed_pb2.TreeOperation, position: int) -> Rewrite:
-    """`old` takes a name from the file. It takes it from the one that `giver` would have replaced instead."""
+    """Rewrite `old`, which takes a name from the file, to take it from the file that `giver` would have replaced."""
     kept = giver.rename.replaced_inode
     if old.rename.replaced_inode == number and old.rename.inode != kept:
         new = _without_change(old)
@@ -76,7 +76,7 @@ def _remove_instead(old: feed_pb2.TreeOperation, number: int, giver: feed_pb2.Tr
 
 
 def _unlink(old: feed_pb2.TreeOperation, number: int) -> feed_pb2.TreeOperation:
-    """Of the name that a rename or unlink takes away."""
+    """An unlink of the name that the rename or unlink `old` takes away."""
     new = _without_change(old)
     new.unlink.parent, new.unlink.name = named_places(old)[0]
     new.unlink.inode = number
@@ -85,7 +85,7 @@ def _unlink(old: feed_pb2.TreeOperation, number: int) -> feed_pb2.TreeOperation:
 
 
 def without_effect(link: feed_pb2.TreeOperation) -> feed_pb2.TreeOperation:
-    """In place of a cancelled link, whose name may be reserved until an operation with its id arrives."""
+    """A no-op in place of a cancelled link, whose name may stay reserved until an operation with its id arrives."""
     new = _without_change(link)
     new.set_attributes.inode = link.link.parent
     return new

@@ -1,12 +1,12 @@
-"""Changed files: what is in the journal and not yet in the library. Pure; the journal's records come in by their seq.
+"""Dirty files: changes that are in the journal and not yet in the library. Pure; records are known by their seq.
 
     clean --(write, truncate)--> dirty --freeze--> dirty and being sent --settle--> clean, or dirty on a newer base
                                                     |--mark--> the next freeze takes the content of this moment
 
-A *base* is the content that a file's extents lie on: first the one that was there when the first of them was written,
-later what the last flush made of it. It is also what the next flush expects to find. A freeze takes everything written
-so far; with `growing` (the file is still being written) it leaves out the chunk that the writer is in, so that no chunk
-is encrypted twice.
+A *base* is the content that a file's extents overlay: at first the library's content at the first write, later the
+result of the last flush. The next flush expects to find it in the library. A freeze takes everything written so far;
+with `growing` (the file is still being written) it leaves out the chunk that the writer is in, so that no chunk is
+encrypted twice.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
 
 Base = Inline | VersionReference
 IN_FIRST_WRITE = -1
-"""For a base record's seq: there is none, a file that had nothing says so in its first write."""
+"""In place of a base record's seq: the file was empty, and its first write record says so."""
 LAST_BLOCK_BYTES = 64 * KIB  # above the blocks of encrypting file systems: gocryptfs has 4 KiB
 _NEVER = 1 << 62
 _NOTHING = Inline(b"")
@@ -88,10 +88,10 @@ class FrozenContent(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class DirtyFile:
-    """One changed file: `extents` of the journal, laid over a `base`.
+    """One changed file: `extents` in the journal, laid over a `base`.
 
-    `hole_bytes` of it are zeros that are stored nowhere. That count is rather too low, since it is not looked up what a
-    write fills, and never so high that data would be missed (tar reads nothing of a file without blocks).
+    `hole_bytes` is a lower bound of the zeros that are stored nowhere, since a write is assumed to fill holes. It must
+    never be too high: tar reads nothing of a file without blocks.
     """
 
     ino: int
@@ -121,8 +121,8 @@ class DirtyFile:
     # whether and when to flush
     unowned: bool = False  # its last name is gone: nothing is sent any more
     is_shared_memory: bool = False  # of a database: unowned although it has a name
-    for_recovery: bool = False  # a database's journal, which others must not find while a program here has it open
-    writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # of the table, while that shows the file
+    for_recovery: bool = False  # a database's rollback journal or log: not sent while it is open here
+    writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # the table's counts; empty when hidden
     touched: float = 0.0  # monotonic time of the last change
     unsent_bytes: int = 0  # written since the last flush began …
     unsent_since: float = math.inf  # … from this monotonic time on …
@@ -180,7 +180,7 @@ class DirtyFile:
 
     @property
     def has_filled_chunk(self) -> bool:
-        """Of one that `only_grew`: whether some of its changes lie before the chunk at its end."""
+        """For a file that `only_grew`: whether some of its changes lie before its last chunk."""
         return self.extents.size_bytes > self.size_bytes % MAX_CHUNK_SIZE_BYTES
 
     @property
@@ -231,14 +231,15 @@ class DirtyFile:
         self._count_holes()
 
     def supersede(self, size_bytes: int) -> list[int]:
-        """A truncation to `size_bytes` comes next. Forget the record before it if both only add zeros; its seq."""
+        """Before a truncation to `size_bytes`: if it and the last record only add zeros, drop that record and return
+        its seq."""
         if self.frozen is None and 0 < self._grown_by == self._last_seq() and size_bytes >= self.size_bytes:
             self._cuts.remove(self._grown_by)
             return [self.records.pop()]
         return []
 
     def take_overwritten(self) -> list[int]:
-        """Of an unowned file: forget the records that hold none of its bytes; their seqs."""
+        """For an unowned file: drop the records that hold none of its bytes any more, and return their seqs."""
         if self.frozen is not None:
             return []
         needed = {piece.seq for piece in self.extents}
@@ -252,14 +253,14 @@ class DirtyFile:
         return all(piece.seq == ZEROS for piece in self.plan(start, end - start))
 
     def change(self, change: WriteRecord | TruncateRecord) -> None:
-        """What a record says was done, after all that came before it."""
+        """Replay a journal record; records must come in order."""
         if isinstance(change, WriteRecord):
             self.wrote(change.seq, change.offset, change.size_bytes, change.time_ns)
         else:
             self.truncated(change.seq, change.size_bytes, change.time_ns)
 
     def _count_holes(self) -> None:
-        """What was cut off the base, and what was written, may all have been holes."""
+        """Recompute the lower bound: all that was cut off the base or overwritten may have been holes."""
         below = max(0, _hole_bytes(self.base) - (base_size(self.base) - self.base_limit))
         self.hole_bytes = max(0, below + max(0, self.size_bytes - self.base_limit) - self.extents.size_bytes)
 
@@ -295,13 +296,13 @@ class DirtyFile:
         )
 
     def times_set(self) -> None:
-        """The file's times were changed: what is marked gets them too."""
+        """Copy the file's changed times to the marked content."""
         if self._mark is not None:
             self._mark = self._mark._replace(mtime_ns=self.mtime_ns, time_ns=self.time_ns)
 
     def freeze(self, *, growing: bool, provisional: bool) -> FrozenContent | None:
-        """The content that a flush sends now; None when there is none (yet). One at a time: `settle` or `thaw` ends
-        it."""
+        """The content that a flush sends now; None if a growing file has changes only in the chunk being written. One
+        at a time: `settle` or `thaw` ends it."""
         assert self.frozen is None, "one flush of a file at a time"
         if self._mark is None:
             self.mark()
@@ -327,7 +328,7 @@ class DirtyFile:
         return self.frozen
 
     def thaw(self) -> None:
-        """The flush was given up; everything stays as it is."""
+        """Undo `freeze` after a flush was given up: all changes count as unsent again."""
         self.frozen = None
         self.chunks.thaw()
         self.unsent_bytes, self.unsent_since = self.extents.size_bytes, 0.0
@@ -415,7 +416,7 @@ class DirtyFile:
                 file._restore_kept(change)
             else:
                 file.change(change)
-            if change.seq < record.seq:  # the record knew already
+            if change.seq < record.seq:  # the base record's size and times include it
                 file.size_bytes, file.mtime_ns, file.time_ns = size, mtime_ns, time_ns
         if frozen_upto >= file._last_seq():
             file._cut_since_mark = _NEVER
@@ -426,7 +427,7 @@ class DirtyFile:
         return self.records[-1] if self.records else 0
 
     def _restore_kept(self, change: WriteRecord | TruncateRecord) -> None:
-        """A change that the base contains, but for what of it lies in the kept range."""
+        """Replay a change that the base contains, except for its part in [keep_start, keep_end)."""
         self.records.append(change.seq)
         if isinstance(change, TruncateRecord):
             self._cuts.add(change.seq)
@@ -497,7 +498,7 @@ class DirtyTable:
         self._files.move_to_end(file.ino)
 
     def drop(self, file: DirtyFile) -> None:
-        """Forget a file; nothing happens when another one of that number is here."""
+        """Remove a file from the table, unless another `DirtyFile` has replaced it."""
         if self._files.get(file.ino) is file:
             del self._files[file.ino]
             self.hide(file)

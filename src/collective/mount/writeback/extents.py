@@ -24,7 +24,7 @@ class Piece(NamedTuple):
 
 
 class Extents:
-    """What was written and not taken back, as disjoint pieces in order. A later write hides what it covers."""
+    """A file's unsent writes, as disjoint pieces in order. A later write hides what it covers."""
 
     __slots__ = ("_pieces", "size_bytes")
 
@@ -82,7 +82,7 @@ class Extents:
         return found
 
     def settle(self, upto: int, keep_start: int, keep_end: int) -> None:
-        """What was written up to seq `upto` goes, but for what lies in [keep_start, keep_end)."""
+        """Drop what was written up to seq `upto`, except what lies in [keep_start, keep_end)."""
         left: list[Piece] = []
         for piece in self._pieces:
             if piece.seq > upto:

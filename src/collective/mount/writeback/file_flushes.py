@@ -1,13 +1,14 @@
-"""Flushes contents of changed files; a task for each brings it to a node (`FileFlusher._upload`).
+"""Flushes the contents of dirty files; a task for each uploads it to a node (`FileFlusher._upload`).
 
     asked for (a place in the queue) -> frozen -> uploaded, or inline -> flush or fill record -> sent -> settled
 
-One flush of a file is under way at a time. One that is asked for meanwhile is merged into it if possible (`_amend`),
-else waits for it, in its place in the queue, and takes the content as it was when it was asked for last. Where its
-content is not wanted any more, it is cancelled.
-Inline contents go in the create that is still queued where there is one. What cannot be uploaded stays in the journal
-and is retried until it can. A change to a damaged file may never be uploaded, so it keeps no place in the queue between
-attempts: a rename of the file would wait behind it, and with that the folder's lease.
+A file has one active flush at a time. A further request is merged into it if possible (`_amend`). Otherwise a second
+flush takes a place in the queue, waits for the first, and sends the content as of the latest request. A flush whose
+content is no longer needed is cancelled.
+
+An inline content goes into its file's create if that is still queued. A failed upload stays in the journal and is
+retried. A change to a damaged file may never succeed, so it keeps no place in the queue between attempts: a rename of
+the file would wait behind it, and with the rename the folder's lease.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall ask
 
 
 class Settled(NamedTuple):
-    """The records that count no more, and the contents that the home's database shows with them. `has_unexpected`: an
-    operation did not end as it was asked. `vacated`: (seq, parent, name) of the sources of cancelled renames."""
+    """The result of a batch: the journal records to settle, and the flushes that the home's database now shows.
+    `has_unexpected`: an operation ended otherwise than asked. `vacated`: (seq, parent, name) of the sources of
+    cancelled renames."""
 
     seqs: list[int]
     arrived: Sequence[Flush] = ()
@@ -56,7 +58,7 @@ class Settled(NamedTuple):
 
 @dataclass
 class _Stall:
-    """What the last scan of a queue's uploads found: all before the ticket `end` is stalled."""
+    """The result of the last scan of a queue's uploads: all tickets before `end` are stalled."""
 
     end: int = 0
     valid_until: float = -math.inf
@@ -92,16 +94,16 @@ class FileFlusher:
         self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
         self._unsettled: dict[int, list[int]] = {}
         self.problems: dict[int, CollectiveError] = {}
-        """What the last attempt to upload a file's content met, when trying again may not help; reported once."""
+        """By ino, an error that retrying may not cure. Reported once, at the file's next fsync or close."""
         self.failures: dict[int, CollectiveError] = {}
-        """Why contents are not sent, by ino, for as long as that is so."""
-        self._damaged: set[DirtyFile] = set()  # in `failures` for `retry_damaged`, with nothing under way
+        """By ino, why the last upload failed; kept until one succeeds."""
+        self._damaged: set[DirtyFile] = set()  # without an active flush until `retry_damaged`
 
     # ------------------------------------------------------------ asking
 
     def ask(self, file: DirtyFile, *, growing: bool = False, last: bool = False, place: int | None = None) -> None:
-        """Ask for the file's present content to be sent. Returns at once; nothing happens when nothing is to be sent.
-        `place`: the seq of the change that it comes after, when that is not the newest one."""
+        """Request a flush of the file's present content, if it has unsent changes; does not wait. `growing` and `last`
+        as in `Flush`. `place`: the seq of the change that the content follows, if that is not the newest."""
         if not _has_unsent(file, last=last):
             return
         active = self._under_way.get(file.ino)
@@ -116,7 +118,7 @@ class FileFlusher:
                 self._begin(self._queue_up(file, place, growing=growing, last=last))
             return
         if growing:
-            return  # one at a time is what the writer can be slowed down to
+            return  # the writer can be throttled to one flush at a time
         if active.wakeup is not None:
             active.wakeup.set()  # a program may wait for the result
         if last and file.may_complete_early and self._amend(active, file):
@@ -133,7 +135,8 @@ class FileFlusher:
                 asked.queue.let_pass(asked.item)
 
     def ask_before_close(self, file: DirtyFile) -> None:
-        """As `ask`, of a file that is probably closed next. If it was written whole, its flush waits for that."""
+        """As `ask`, for a file that is probably closed next. If the file was written whole, the flush waits briefly for
+        the close."""
         active = self._under_way.get(file.ino)
         if active is not None and active.covers(file):
             return
@@ -142,8 +145,8 @@ class FileFlusher:
             flush.wakeup = asyncio.Event()
 
     def _amend(self, flush: Flush, file: DirtyFile) -> bool:
-        """The file is closed: have the flush under way send it complete, as it is now; whether that was possible. A
-        second flush would hold the whole queue until the first is answered, which takes one batch for each file."""
+        """Make the active flush send the final content of a closed file; whether that was possible. A second flush
+        would hold the whole queue until the first is answered, which takes one batch for each file."""
         queue, number = flush.queue, file.ino & NUMBER_MASK
         if flush.frozen is not None and flush.covers(file) and (flush.awaits_upload or flush.is_final):
             flush.last = True
@@ -180,8 +183,7 @@ class FileFlusher:
         self.failures.pop(file.ino, None)
 
     def flushes_of(self, ino: int) -> list[Flush]:
-        """The contents of a file that are on their way, in the order of sending: only the first may be uploading, the
-        other waits until that was answered."""
+        """The file's active flush and the one that waits for its answer, if any. Only the first may be uploading."""
         active = self._under_way.get(ino)
         return [flush for flush in (active, active and active.following) if flush is not None]
 
@@ -200,8 +202,8 @@ class FileFlusher:
         return tickets[:-1] if len(tickets) > SECOND_CONTENTS_IN_ORDER else []
 
     def is_stalled(self, queue: StoreQueue, upto: int, *, is_late: bool) -> bool:
-        """Whether all that is queued up to the ticket `upto` waits for uploads that found no room, or that are late.
-        `is_late`: those under way up to there are, from now on. With many uploads the answer may be a little old."""
+        """Whether everything queued up to the ticket `upto` waits for uploads that are late or found the nodes full.
+        `is_late` marks the uploads up to there as late. With many uploads the answer may be a little old."""
         stall, now = self._stalls[queue], asyncio.get_running_loop().time()
         if is_late:
             stall.late_upto = max(stall.late_upto, upto)
@@ -232,7 +234,7 @@ class FileFlusher:
         return ino in self._under_way
 
     def is_sending(self) -> bool:
-        """Whether a content is being sent and nothing prevents it."""
+        """Whether any flush is active and has not failed."""
         return any(ino not in self.failures for ino in self._under_way)
 
     def is_uploading(self, queue: StoreQueue) -> bool:
@@ -272,13 +274,13 @@ class FileFlusher:
         return [*file.records, file.base_seq]
 
     def take_unsettled(self, ino: int) -> list[int]:
-        """The records that wait for the file's next base record, which a full disk has delayed."""
+        """The records that cannot be settled before the file's next base record, which a full disk has delayed."""
         return self._unsettled.pop(ino, [])
 
     # ------------------------------------------------------------ beginning
 
     def _begin(self, flush: Flush) -> None:
-        """Freeze the content that was asked for."""
+        """Freeze the requested content and start its upload."""
         file = flush.file
         if _has_unsent(file, last=flush.last):
             flush.frozen = file.freeze(growing=flush.growing, provisional=not flush.last and bool(file.writers))
@@ -294,7 +296,7 @@ class FileFlusher:
         self._start(flush)
 
     def _into_create(self, file: DirtyFile) -> bool:
-        """Put a small content into a create that is still queued, in place of any other; whether that was possible."""
+        """Put a small content into the file's queued create, replacing any earlier one; whether that was possible."""
         if not file.records or file.size_bytes > INLINE_LIMIT_BYTES or base_size(file.base):
             return False
         queue = self._queue_of(file.store_id)
@@ -305,7 +307,7 @@ class FileFlusher:
         try:
             data = read_journal(self._journal, file)
             seq = self._journal.hold_flush(FillRecord(0, file.ino, file.records[-1], create_seq, file.mtime_ns))
-        except CollectiveError as error:  # the disk: it is tried by the usual way
+        except CollectiveError as error:  # the disk: an ordinary flush retries it
             self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=file.size_bytes)
             return False
         if earlier_fills:
@@ -336,15 +338,15 @@ class FileFlusher:
         way = self._upload(flush)
         try:
             flush.task = self._tasks.create_task(way)
-        except RuntimeError:  # another one met what none may meet: the mount ends, and the next one sends this
+        except RuntimeError:  # another task crashed: the mount ends, and the next mount sends this
             way.close()
 
     def expect_answer(self, flush: Flush) -> None:
-        """The content is journalled, and its item has the operation."""
+        """Register a flush whose operation is journalled and in its queue item."""
         self._under_way[flush.file.ino] = self._journalled[flush.item] = flush
 
     def answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> Settled:
-        """End the flushes of a batch, and leave what no home takes."""
+        """Finish the flushes of an answered batch, and reject the operations that were refused."""
         seqs: list[int] = []
         arrived: list[Flush] = []
         vacated: list[tuple[int, int, bytes]] = []
@@ -382,7 +384,8 @@ class FileFlusher:
             self._journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=item.in_doubt)
 
     async def _upload(self, flush: Flush) -> None:
-        """Upload the content, journal its operation and give that to the queue; tried again until it works."""
+        """Upload the content, journal its operation and hand that to the queue. Retries until it succeeds, unless the
+        base is damaged."""
         frozen = flush.frozen
         assert frozen is not None
         if flush.refusals > 1:  # this mount may reach a node that the coordinator does not
@@ -415,7 +418,7 @@ class FileFlusher:
         self._forget_failure(flush.file)
 
     def _set_aside(self, flush: Flush) -> None:
-        """Its base is damaged: the changes stay in the journal, and the next attempt takes the newest content."""
+        """End a flush whose base is damaged. The changes stay in the journal; a retry takes the newest content."""
         file = flush.file
         flush.drop()
         del self._under_way[file.ino]
@@ -428,7 +431,7 @@ class FileFlusher:
             self._begin(flush.following)
 
     def _upload_failed(self, flush: Flush, error: CollectiveError) -> None:
-        """Not now: others go on past it."""
+        """Record the error, and let later changes overtake the file's flushes."""
         ino = flush.file.ino
         self.failures[ino] = error
         for failed in self.flushes_of(ino):
@@ -461,7 +464,7 @@ class FileFlusher:
         flush.queue.make_ready(flush.item)
 
     def upload_again(self, queue: StoreQueue, lost: list[QueuedChange]) -> None:
-        """Begin anew with the contents whose chunks the coordinator did not find, unless their bytes are gone."""
+        """Restart the uploads whose chunks the coordinator did not find. Those of removed files are discarded."""
         flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
         for flush in flushes:  # withdraw the journalled operation; the content keeps its place in the queue
             del self._journalled[flush.item]
@@ -483,7 +486,8 @@ class FileFlusher:
             self._start(flush)
 
     def _reject(self, flush: Flush, error: CollectiveError) -> None:
-        """The content stays under way: reported at fsync, sent by the next mount."""
+        """The coordinator refused the content. Unless the file is removed, the flush stays active: fsync reports the
+        error, and the next mount sends the content again."""
         if flush.file.unowned and isinstance(error, Conflict):  # its bytes are nowhere
             self._journal.settle(flush.item.seqs)
         else:
@@ -505,7 +509,7 @@ class FileFlusher:
         try:
             base_seq = self._journal.hold_base(file.to_record()) if file.dirty and not file.unowned else 0
         except CollectiveError as error:
-            # what is known of the old base stays whole until the new one is written down
+            # all records on the old base stay live until the new base is journalled
             self._observer.warning("replay.base_waits", reason=error.message)
             self._unsettled[file.ino], gone = gone, []
         else:
@@ -547,7 +551,8 @@ class FileFlusher:
                 self._journal.settle([before])
 
     def changed(self, file: DirtyFile, seq: int) -> None:
-        """A write is journalled as `seq` (0: it is not). Raises: Full, Unreachable (the disk)."""
+        """Call it after each attempt to journal a write or truncation; `seq` is 0 if that failed. Gives a dirty file
+        its base record, and drops a clean one from the table. Raises: Full, Unreachable (the disk)."""
         if not file.base_limit and isinstance(self.failures.get(file.ino), DamagedBase):
             self._forget_failure(file)  # it was emptied
         if file.unowned:
@@ -556,7 +561,7 @@ class FileFlusher:
             elif seq:
                 self._journal.disown([seq])  # orphaned while it was being written
         elif file.records:
-            if not file.base_seq:  # a flush that was settled meanwhile took the old one along
+            if not file.base_seq:  # the old base record was settled meanwhile, with a flush
                 file.base_seq = self._journal.append_base(file.to_record())
         elif not file.provisional and not file.busy and not self.is_under_way(file.ino):
             self._journal.settle([file.base_seq])

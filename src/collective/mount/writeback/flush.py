@@ -15,8 +15,8 @@ from collective.wire import feed_pb2
 
 @dataclass(eq=False, slots=True)
 class Flush:
-    """One content of one file. `growing`: leave the chunk that is being written; `last`: the file was closed. When a
-    create takes it along, `item` is the create's."""
+    """One content of one file. `growing`: leave out the chunk that is being written. `last`: the file was closed.
+    `place`: the seq of the change that it follows. If the file's create carries it, `item` is the create's."""
 
     file: DirtyFile
     queue: StoreQueue
@@ -28,11 +28,11 @@ class Flush:
     is_stored: bool = False  # the library has the content as a provisional one, which only becomes final
     following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
-    wakeup: asyncio.Event | None = None  # ends its wait: for a retry, or for the close that follows an fsync
+    wakeup: asyncio.Event | None = None  # ends the wait for a retry, or for the close that follows an fsync
     refusals: int = 0  # how often the coordinator did not find its chunks
     dropped: bool = False
-    is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
-    reads: int = 0  # by its uploads, which read as fast as they send
+    is_late: bool = False  # a recall timed out on its upload, so later recalls do not wait
+    reads: int = 0  # measures progress: an upload reads as fast as it sends
 
     def count_read(self) -> None:
         self.reads += 1
@@ -45,27 +45,27 @@ class Flush:
 
     @property
     def is_final(self) -> bool:
-        """Of a file without writers: whether no flush has to follow that declares the content complete."""
+        """For a file without writers: whether the content is complete, so that no further flush is needed."""
         return self.frozen is None or not (self.frozen.provisional or self.growing)
 
     @property
     def is_needed(self) -> bool:
-        """Of a file that the newest change removes: whether a change before that may lead others to this content."""
+        """For a file that the newest change removes: whether an earlier change may expose this content to others."""
         return self.awaits_upload and self.is_final and self.item.ticket < self.queue.schedule.last - 1
 
     @property
     def is_in_create(self) -> bool:
-        """Whether the file's create takes it along."""
+        """Whether the content is part of the file's create."""
         return self.item.change is not None and self.item.change.operation.HasField("create")
 
     @property
     def content(self) -> feed_pb2.Content:
-        """Once it is uploaded."""
+        """Available once it is uploaded."""
         assert self.item.change is not None
         return content_of(self.item.change.operation)
 
     def covers(self, file: DirtyFile) -> bool:
-        """Whether it alone sends all changes of the file, before whatever is queued next."""
+        """Whether this flush alone sends all changes of the file, before whatever is queued next."""
         is_ahead = self.queue.schedule.holds(self.item.ticket) if self.awaits_upload else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
 
@@ -82,14 +82,13 @@ class Flush:
             raise asyncio.CancelledError
 
     def move_behind(self, place: int) -> None:
-        """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest
-        change. Its earlier place passes through, with nothing to send."""
+        """Move to the end of the queue; `place` is the seq of the newest change. The old item sends nothing."""
         self.queue.make_ready(self.item)
         self.item, self.place = QueuedChange([], None), place
         self.queue_up()
 
     def queue_up(self) -> None:
-        """Take a place in the queue; a content that is complete holds what comes after it."""
+        """Take a place in the queue. Unless the file is growing, the content holds back later changes."""
         self.queue.add(self.item, Keys((self.file.ino & NUMBER_MASK,)), ready=False, holds=not self.growing)
 
     def drop_following(self) -> None:
@@ -104,7 +103,7 @@ class Flush:
 
 
 def fill_create(create: feed_pb2.Create, data: bytes, mtime_ns: int) -> None:
-    """Have a create take a file's content along. After a crash the very same is made of what the journal holds."""
+    """Put a file's content into its create. Recovery builds the same operation from the journal."""
     create.mtime_nanoseconds = mtime_ns
     create.content.size_bytes = len(data)
     create.content.inline = data

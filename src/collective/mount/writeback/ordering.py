@@ -1,10 +1,10 @@
 """The order in which changes may be sent: as they were made, except that some wait for a content's upload.
 
 Pure. Operations of one DataStore are *added* in order, *taken* into batches that are sent one after the other, and
-*finished* when their batch was answered. One that is not ready (its content is being uploaded) is passed over, and with
-it whatever shares a key with it. Independent ones go on, unless it *holds* all that was added after it: who sees a
-later change shall see that content too. Within a batch the order is that of adding, so a change and what depends on it
-may travel together.
+*finished* when their batch was answered. An operation that is not ready (its content is being uploaded) is skipped,
+together with the later ones that share a key with it. Independent ones overtake it, unless it *holds* them: a reader
+who sees a later change must see that content too. Within a batch the order is that of adding, so a change and what
+depends on it may travel together.
 
     key                what uses it
     inode number       what changes this inode or its names; alone
@@ -35,8 +35,8 @@ ALL_DIRECTORIES = 0  # no inode has this number
 
 
 class Keys(NamedTuple):
-    """What an operation needs for itself, and what it shares. It `follows` the earlier users of a shared key, and
-    later users wait for it unless one `overtakes`."""
+    """The keys that an operation uses exclusively (`alone`) and those it shares, as with a reader-writer lock.
+    `follows`: it waits for the earlier sharers, and later sharers wait for it, except those with `overtakes`."""
 
     alone: tuple[Key, ...]
     shared: tuple[Key, ...] = ()
@@ -89,7 +89,7 @@ def _keys_of_rename(rename: feed_pb2.Rename, of_directory: bool) -> Keys:
 
 @dataclass(slots=True)
 class _Entry:
-    """`waits` counts what must be taken before, and one more while the operation itself is not ready."""
+    """`waits` counts the dependencies that are not taken yet, plus one while the operation is not ready."""
 
     keys: Keys
     waits: int = 0
@@ -100,20 +100,20 @@ class _Entry:
 class Schedule:
     """The order of one DataStore's changes. Tickets are positive and grow with each `add`.
 
-    Laws: two operations that share a key (one of them alone) are taken in the order of adding; what is ready, depends
-    on nothing that is not and is held by nothing, is taken; only what was put back is taken twice. An operation costs
-    a few dict lookups, however many are queued.
+    Invariants: two operations with a common key (exclusive for at least one) are taken in the order of adding; an
+    operation that is ready, not held and depends only on ready ones can be taken; only one that was put back is taken
+    twice. An operation costs a few dict lookups, however many are queued.
     """
 
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}  # added and not finished
-        self._alone: dict[Key, int] = {}  # who used a key alone last …
-        self._sharing: dict[Key, dict[int, None]] = {}  # … and who shared it since
+        self._alone: dict[Key, int] = {}  # the ticket that last used a key exclusively …
+        self._sharing: dict[Key, dict[int, None]] = {}  # … and those that shared it since
         self._following: dict[Key, int] = {}  # the last of those that follows the others
         self._takeable: list[int] = []  # a heap
         self._holding: OrderedDict[int, None] = OrderedDict()  # not ready, and nothing passes them
         self._held_from = math.inf
-        self._held: list[int] = []  # a heap: takeable but for that
+        self._held: list[int] = []  # a heap: takeable except for a hold
         self.last = 0
         """The newest ticket."""
         self.last_holding = 0
@@ -144,8 +144,7 @@ class Schedule:
         return next(iter(self._holding), 0)
 
     def add(self, keys: Keys, *, ready: bool = True, holds: bool = False) -> int:
-        """The ticket of an operation that comes after all that were added before. `holds`: until it is ready, or is
-        passed, nothing is taken that is added after it."""
+        """Append an operation; returns its ticket. `holds`: nothing later is taken until `make_ready` or `let_pass`."""
         self.last = ticket = self.last + 1
         entry = _Entry(keys, 0 if ready else 1)
         before: set[int] = set()
@@ -195,7 +194,7 @@ class Schedule:
         return ticket in self._holding
 
     def let_pass(self, ticket: int) -> None:
-        """It no longer holds what was added after it, but for what shares a key with it. May be repeated."""
+        """End the ticket's hold; later operations with a common key still wait for it. May be repeated."""
         if ticket not in self._holding:
             return
         del self._holding[ticket]
@@ -230,7 +229,7 @@ class Schedule:
             entry.waits, entry.taken = entry.waits + 1, False
 
     def hold_again(self, tickets: Sequence[int]) -> None:
-        """Operations that were put back hold what was added after them, also what of it was taken."""
+        """Restore the holds of operations that were put back. Later operations that were taken are put back too."""
         self._hold(tickets)
         for ticket in [ticket for ticket, entry in self._entries.items() if entry.taken and ticket > self._held_from]:
             self.put_back(ticket)
@@ -264,7 +263,7 @@ class Schedule:
             self._offer(ticket)
 
     def finish(self, tickets: Iterable[int]) -> None:
-        """They are answered."""
+        """Remove operations that were answered."""
         for ticket in tickets:
             keys = self._entries.pop(ticket).keys
             for key in keys.alone:
@@ -293,12 +292,12 @@ class Schedule:
         yield from self._sharing.get(key, ())
 
     def directories(self) -> Sequence[int]:
-        """The inode numbers of all directories in which something queued puts or takes names."""
+        """The inode numbers of all directories whose names a queued operation changes."""
         used = {**self._alone, **self._sharing}
         return [~key for key in used if isinstance(key, int) and key < ALL_DIRECTORIES]
 
     def changing_names_in(self, directory: int) -> Sequence[int]:
-        """What is queued that puts or takes names in a directory (its inode number)."""
+        """The tickets that change names in a directory, given by its inode number."""
         return sorted(self._using(~directory))
 
     def first_independent(self, tickets: Iterable[int]) -> int:

@@ -1,11 +1,11 @@
 """Write-back: sends everything that a mount changes from the journal into the library.
 
 Theory: a change is in the journal when its call returns, and in a queue per DataStore (send_queue) that sends batches
-in an order that respects dependencies (ordering). A file's content is collected while it is written, and sent when the
-last writer closed it, when it was left alone for five seconds, when much of it has gathered, or when a program waits
-for it (file_flushes); a change that would store much for little waits longer (send_timing). What the coordinator has
-answered is settled in the journal. After a crash `recover` puts everything back into the queues: operations as they
-were, contents that had been journalled for sending as the very same operation, other contents from their extents.
+in an order that respects dependencies (ordering). A file's writes are collected, and flushed when its last writer
+closes it, when writing pauses, when much has gathered, or when a program waits for it (file_flushes); a flush that
+would store much for a small change is deferred (send_timing). A change that the coordinator has answered is settled in
+the journal. After a crash `recover` queues everything again: operations as they were, journalled flushes as the same
+operation with the same id, other contents from their extents.
 
     write, truncate -> extents -> flush -> flush record -> batch -> answered -> settled
     change ---------------------------------------------> batch -> answered -> settled
@@ -46,26 +46,26 @@ from collective.wire import control_pb2, feed_pb2
 SYNC_SECONDS = 5.0
 TICK_SECONDS = 1.0
 CONTENT_SECONDS = 10.0
-"""How long a program that wants to change a file at another mount waits for what this one wrote to it; shorter than a
-holder may take to answer a recall (transfer/writes/lease_service)."""
+"""How long the recall of a file's lease waits until this mount's writes to the file are sent; shorter than a holder may
+take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
 restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
 STALL_SECONDS = 30.0  # without progress or failure; a slow disk answers the uploads in flight all at once
 REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 20.0, MIB
-"""How long the upload of a file goes on after it is replaced or removed. Without its content others find it empty
-under its first name, or miss a save by rename (cancellation). Shorter than a write waits for room in the journal."""
-BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
-GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
-GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
+"""How long a file's upload goes on after the file is replaced or removed. Without it others find the file empty under
+its first name, or miss a save by rename (cancellation). Shorter than a write waits for journal space."""
+BUSY_SECONDS = 0.001  # between two checks whether a concurrent write has been sent too
+GATHERED_BYTES = 64 * MIB  # unsent bytes of one file that start a flush; more for a large file …
+GATHERED_MOST_BYTES = 512 * MIB  # … since each flush sends the list of all its chunks, but at most this
 GATHERED_RECORDS = 250_000  # of all files: half of what the journal takes
-FEW_RECORDS = 256  # a file with fewer is not sent early for that
+FEW_RECORDS = 256  # GATHERED_RECORDS does not flush a file with fewer
 MOST_QUEUED = 20_000  # changes of all DataStores: 220 MB when each brings an inline content
 
 
 @dataclass(eq=False)
 class WriteBack:
-    """The way of all changes. An async context manager: inside it the background work runs."""
+    """Journals a mount's changes and sends them. An async context manager: inside it the background work runs."""
 
     journal: Journal
     dirty: DirtyTable
@@ -74,10 +74,8 @@ class WriteBack:
     _author: Author
     _clock: Clock
     _observer: Observer
-    _on_settled: Callable[[Settled], None]  # gets what the home's own database shows from now on
-    _may_defer: Callable[
-        [bytes], bool
-    ]  # whether the journal is safe enough for a DataStore's changes to be sent rarely
+    _on_settled: Callable[[Settled], None]  # called with the changes that the home's database now shows
+    _may_defer: Callable[[bytes], bool]  # whether a DataStore's changes may stay in the journal for long
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
     _library: Reader
 
@@ -91,7 +89,7 @@ class WriteBack:
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
-        self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # when and how to drop them
+        self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # deadline and how to drop
 
         # background work
         self._group: asyncio.TaskGroup | None = None
@@ -102,8 +100,8 @@ class WriteBack:
 
     @property
     def trouble(self) -> str:
-        """Why something stays in the journal: no home takes it, or it cannot be sent now; or why the journal takes
-        nothing more; "" when all is well."""
+        """Why changes are stuck in the journal (refused, or failing to be sent), or why the journal accepts no more; ""
+        when all is well."""
         if self.journal.failure is not None:
             return f"nothing can be written until the disk works again: {self.journal.failure.message}"
         queues = self._queues.values()
@@ -112,7 +110,7 @@ class WriteBack:
         return next((error.message for error in (*left, *self._flusher.failures.values(), *failing)), "")
 
     def unsent(self) -> Iterator[UnsentChange]:
-        """What the library does not show yet, contents first."""
+        """The changes that the library does not show yet, contents first."""
         hung = self._uploads.hung()
         for file in self.dirty:
             if file.dirty and not self._is_removed(file):
@@ -142,8 +140,8 @@ class WriteBack:
         await self._group.__aexit__(kind, error, trace)
 
     def recover(self) -> Sequence[OperationRecord]:
-        """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
-        answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
+        """Queue what earlier mounts left in the journal, and fill the dirty table; call it once, before any change.
+        Returns the unanswered operations in order, for the view. Raises: Full, Unreachable (the disk)."""
         operations = requeue_journal(self.journal, self._library, self.dirty, self._flusher, self._queue)
         creates = {(one.store_id, one.operation.create.inode): one.operation for one in operations}
         removals = {(one.store_id, unlinked_by(one.operation)): one.seq for one in operations}
@@ -176,10 +174,10 @@ class WriteBack:
         promised: bool = False,
         in_doubt: bool = False,
     ) -> int:
-        """A change of the tree: in the journal when this returns, with its seq. `promised`: its owner has reserved the
-        name that it makes. `in_doubt`: its owner may have committed it, and ignores whatever else comes under its id.
-        Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable (the disk); nothing
-        happened then."""
+        """Journal and queue a tree operation; returns its seq. `promised`: the DataStore's owner has reserved the new
+        name. `in_doubt`: the owner may have committed the operation, and ignores whatever else comes under its id.
+        Setting a dirty file's mtime overrides the time of its earlier writes. Raises: Full, Unreachable (the disk);
+        nothing has changed then."""
         if self._closing:
             self._flush_closing()
         seq = self.journal.append_operation(store_id, operation, of_directory=of_directory, in_doubt=in_doubt)
@@ -196,7 +194,7 @@ class WriteBack:
         return self._queue(store_id).last_removal(place)
 
     def _apply_to_unsent_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
-        """What a queued change means to contents that are not sent yet."""
+        """Carry an operation's times over to the file's unsent content, which would otherwise set them back."""
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -215,8 +213,8 @@ class WriteBack:
         file.times_set()
 
     async def write(self, file: DirtyFile, offset: int, data: bytes | memoryview, time_ns: int) -> None:
-        """Data of a file that the dirty table gave out: in the journal and in the file when this returns. Waits for
-        room in the journal. Raises: Full (the nodes, the disk), Unreachable (the disk); the file is as it was then."""
+        """Journal a write and add it to the dirty file. Waits for space at the nodes and in the journal. Raises: Full
+        (the nodes, the disk), Unreachable (the disk); the file is unchanged then."""
         if not data:
             return
         self._pace.wrote(len(data))
@@ -225,9 +223,7 @@ class WriteBack:
         try:
             if not file.unowned and not self.dirty.need.fits(file.chunks.more_for(offset, len(data))):
                 await self.wait_for_node_space(partial(file.chunks.more_for, offset, len(data)))
-            await self.journal.wait_for_space(
-                len(data)
-            )  # now, so that what the file lies on is still true when that is written
+            await self.journal.wait_for_space(len(data))  # first: the base may change during the wait
             first = len(data) < THREAD_BYTES and file.is_blank
             if not first:
                 self._flusher.need_base(file)
@@ -282,11 +278,11 @@ class WriteBack:
         return item is not None and not (item.change and item.change.operation.create.HasField("content"))
 
     def opened(self, ino: int) -> None:
-        """One more handle that may write to the file."""
+        """Count one more handle that may write to the file."""
         self.dirty.writers[ino] = self.dirty.writers.get(ino, 0) + 1
 
     def closed(self, ino: int) -> None:
-        """One less. With the last the content is sent, unless it rests; a small one goes with a create in the queue."""
+        """Count one writer less. After the last, the content is flushed unless it is deferred (send_timing)."""
         if (writers := self.dirty.writers.pop(ino, 0)) > 1:
             self.dirty.writers[ino] = writers - 1
             return
@@ -299,14 +295,14 @@ class WriteBack:
             self._flusher.ask(file, last=True)
         self._timing.closed(ino)
         if journal is not None:
-            self._flusher.ask(journal, last=True)  # with it others can repair the database
+            self._flusher.ask(journal, last=True)  # other homes need it to repair the database
 
     def _transaction_journal(self, file: DirtyFile) -> DirtyFile | None:
         """The rollback journal or log of a database that is in the middle of a transaction."""
         return self._journal_of(file.ino) if file.in_place else None
 
     def synced(self, ino: int) -> None:
-        """A program has what it wrote so far synced: others may see the file as it is now."""
+        """A program called fsync, so other homes may see the file as it is now."""
         file = self.dirty.get(ino)
         if file is None or file.for_recovery or not file.records:
             return
@@ -315,8 +311,8 @@ class WriteBack:
             self._flusher.ask_before_close(file)
 
     def closing(self, ino: int) -> None:
-        """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its
-        content is sent before the next change of the tree. Raises: its `problem`."""
+        """A program called close(2), perhaps not as the last writer. Until the file is `released`, its content is
+        flushed before the next change of the tree. Raises: as `raise_problem`."""
         self._closing[ino] = None
         if (file := self.dirty.get(ino)) is not None:
             file.may_be_complete = True
@@ -337,7 +333,7 @@ class WriteBack:
             self.forget(ino)
 
     def end_deferral(self, ino: int) -> None:
-        """What is changed next comes after the content of a closed file. An open one goes at its next pause."""
+        """Queue a closed file's deferred content before the next change. An open file is flushed at its next pause."""
         if (file := self.dirty.get(ino)) is None:
             return
         file.may_be_complete = True
@@ -345,8 +341,8 @@ class WriteBack:
             self._flusher.ask(file, last=True)
 
     def content_at_removal(self, file: DirtyFile) -> feed_pb2.Content | None:
-        """What the library will have from this mount if the file is removed now and its upload is cancelled. None of
-        a new file, and where the upload should finish: others could find the file empty or incomplete."""
+        """The content that the library will have if the file is removed now and its upload is cancelled. None for a new
+        file, and where the upload should finish because others could find the file empty or incomplete."""
         if self.is_new(file.store_id, file.ino & NUMBER_MASK):
             return None
         content, is_complete = file.base.to_content(), not file.provisional
@@ -366,28 +362,27 @@ class WriteBack:
             drop(file)
 
     def orphan(self, ino: int) -> None:
-        """The last name went while the file is open: what is not sent is dropped, but all of it stays readable
-        until `forget`."""
+        """An open file has lost its last name: its changes will not be sent, but stay readable until `forget`."""
         if (file := self.dirty.get(ino)) is not None and not file.unowned:
             file.unowned = True
             file.chunks.count_in(None)
             self._drop_soon(file, self._flusher.drop)
 
     def forget(self, ino: int) -> None:
-        """The file is gone, and no program has it open: what is not sent is dropped."""
+        """The file is removed and closed: drop its unsent changes."""
         self.dirty.writers.pop(ino, None)
         if (file := self.dirty.get(ino)) is not None:
             self._drop_soon(file, self.discard)
 
     def found_by_name(self, file: DirtyFile) -> None:
-        """A removed file has a name again if the removal was refused, or others linked it. It starts anew from the
-        library's content: else all that programs save under that name would be dropped with it."""
+        """A lookup found this file. If it was removed here, the removal was refused or others linked it. It then
+        restarts from the library's content: else all that programs save under that name would be dropped too."""
         if self._is_removed(file) and not file.is_shared_memory:
             self.discard(file)
 
     def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], object]) -> None:
-        """At once, or later if the upload under way is needed. The next mount resumes that upload only if a rename
-        or link is queued, which would show the file without its content."""
+        """Call `drop` at once, or later if the running upload is needed. The next mount resumes that upload only if a
+        rename or link is queued, which would show the file without its content."""
         number = file.ino & NUMBER_MASK
         operations = self._queue(file.store_id).operations_on(number)
         if number not in map(named_by, operations):
@@ -403,8 +398,8 @@ class WriteBack:
         return file.unowned or file in self._removed
 
     def _may_finish(self, file: DirtyFile) -> bool:
-        """Whether a removed file's upload works, takes no scarce space, and is still of use: once later changes have
-        passed it, it only delays the removal."""
+        """Whether a removed file's upload has not failed, takes no scarce space, and is still of use: once later
+        changes have overtaken it, it only delays the removal."""
         flushes = self._flusher.flushes_of(file.ino)
         if not flushes or file.ino in self._flusher.failures or self.dirty.need.is_scarce():
             return False
@@ -428,7 +423,7 @@ class WriteBack:
         self._settled(Settled([*self._flusher.drop(file), *self._flusher.take_unsettled(file.ino)]))
 
     def abandon(self, file: DirtyFile) -> None:
-        """As `discard`, and journalled at once: no removal says so after a crash."""
+        """As `discard`, and journalled at once: no removal record would tell recovery to drop the content."""
         self.discard(file)
         self.journal.try_write_held()
 
@@ -457,9 +452,9 @@ class WriteBack:
             await queue.throttle(MOST_QUEUED + BACKLOG_OPERATIONS if is_removal else most)
 
     async def flush(self, store_id: bytes, ino: int, *, patient: bool = True) -> None:
-        """Send the file's content as it is now; returns when it, and what was changed of the file before, is in the
-        home's database. Raises: what keeps it from getting there (Full, Refused, …); waits while the home does not
-        answer, unless it is not `patient`: Unreachable."""
+        """Send the file's present content; returns when the home's database has it and the file's earlier changes.
+        Waits while the coordinator or a node is away; unless `patient`, that raises Unreachable. Raises: why the
+        content cannot be sent (Full, Refused, …)."""
         queue = self._queue(store_id)
 
         def check() -> None:
@@ -479,9 +474,9 @@ class WriteBack:
         self.raise_problem(ino)
 
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
-        """Return when nothing queued concerns what `operation` names, so that it can be submitted by itself.
+        """Return when nothing that `operation` depends on is queued, so that it can be submitted past the queue.
 
-        Raises: Unreachable when what is queued could not be sent the last time, or waits for a stalled upload.
+        Raises: Unreachable when the last attempt to send failed, or a dependency waits for a stalled upload.
         """
         if (queue := self._queues.get(store_id)) is not None:
             concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
@@ -503,10 +498,10 @@ class WriteBack:
         return not has_names and self.dirty.find(store_id, inode) is None
 
     async def settle(self, store_id: bytes, inode: int) -> None:
-        """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
-        database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays. So do
-        changes that wait for an upload: after UPLOAD_SECONDS, or at once where it found no room, since a command or
-        another mount may need the lease to free space."""
+        """Answer a recall: send the queued changes of a directory's names, or a file's content, and wait for that
+        (`inode` is the number in the DataStore). Leaves behind a content that cannot be sent now, and changes that wait
+        for an upload: after UPLOAD_SECONDS, or at once if the nodes are full, since a command or another mount may need
+        the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
             tickets = queue.schedule.changing_names_in(inode)
             if (file := self.dirty.find(store_id, inode)) is not None and file in self._removed:
@@ -528,7 +523,7 @@ class WriteBack:
             self._observer.warning("replay.content_not_given_up", reason=str(error))
 
     async def _finished_unless_stalled(self, queue: StoreQueue, tickets: Sequence[int], *, patient: bool) -> None:
-        """Raises: Unreachable when they wait for a stalled upload; unless `patient`, also when sending fails."""
+        """Wait for the tickets. Raises: Unreachable if an upload stalls them, or, unless `patient`, sending fails."""
         now = asyncio.get_running_loop().time
         deadline = now() + UPLOAD_SECONDS
 
@@ -541,8 +536,8 @@ class WriteBack:
         await queue.finished(tickets, check)
 
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
-        """Return when the home's database shows what programs have done so far at a command's paths. What they do
-        meanwhile is not waited for. Raises: why some of it is not sent."""
+        """Return when the home's database shows what programs have done so far at a command's paths. Later changes are
+        not waited for. Raises: why a change is not sent."""
         last_seq = self.journal.last_seq
         last_tickets = {store_id: queue.schedule.last for store_id, queue in self._queues.items()}
         while len(self.dirty) or self._queued_count():
@@ -579,7 +574,7 @@ class WriteBack:
                 await self._finished_unless_stalled(queue, tickets, patient=True)
 
     def _was_saved(self, file: DirtyFile, upto: int) -> bool:
-        """Whether a file that the library has was changed up to the journal's record `upto`, and that is to be sent."""
+        """Whether a file that the library has was changed up to the journal's record `upto`, and is to be flushed."""
         if self._is_removed(file) or not file.records or self.is_new(file.store_id, file.ino & NUMBER_MASK):
             return False
         if file.for_recovery:  # only one that is not in use
@@ -603,8 +598,8 @@ class WriteBack:
         await queue.finished(tickets, check)
 
     async def _finished_while_progressing(self, queue: StoreQueue, tickets: Sequence[int]) -> None:
-        """Raises: Unreachable when nothing up to these tickets makes progress. While uploads fail or hang it is as
-        quick as `_finished_unless_stalled`."""
+        """Wait for the tickets. Raises: Unreachable when nothing up to them makes progress; as early as
+        `_finished_unless_stalled` while uploads fail or hang."""
         now, upto = asyncio.get_running_loop().time, max(tickets)
         seen, progressed_at = self._flusher.progress(queue, upto), now()
 
@@ -621,8 +616,7 @@ class WriteBack:
         await queue.finished(tickets, check)
 
     def to_claim(self) -> Iterator[tuple[bytes, int]]:
-        """(store id, inode number) of each directory in which something queued puts or takes names, and of each file
-        with changes that the library does not have."""
+        """(store id, inode number) of each directory with queued changes of its names, and of each dirty file."""
         for store_id, queue in self._queues.items():
             yield from ((store_id, inode) for inode in queue.schedule.directories())
         yield from ((file.store_id, file.ino & NUMBER_MASK) for file in self.dirty if not file.unowned)
@@ -647,7 +641,7 @@ class WriteBack:
             await self.tick(self._clock.monotonic())
 
     async def tick(self, now: float) -> None:
-        """Send files that were left alone; now and then sync the journal, and have go of it what can."""
+        """Flush idle files and end overdue holds; now and then repair, sync and compact the journal."""
         self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
         self.drop_removed()
         unsent = [file for file in self.dirty if file.records]
@@ -681,7 +675,7 @@ class WriteBack:
         return self.journal.space.half_full
 
     def _relieve_pressure(self, least_records: int = 0) -> None:
-        """The journal takes too much disk or memory: send whatever there is."""
+        """The journal takes too much disk or memory: flush each file that has at least `least_records`."""
         for file in self.dirty:
             if file.unowned:
                 self.journal.settle(file.take_overwritten())
@@ -729,7 +723,8 @@ class WriteBack:
                 self.journal.rewrite_operation(item.operation_seq, queue.store_id, item.operation, in_doubt=True)
 
     def _answered(self, queue: StoreQueue, batch: list[QueuedChange]) -> None:
-        """Journalled at once: after a crash the next mount would show the batch on top of what others changed since."""
+        """Settle a batch and journal that at once: after a crash the next mount would else show the batch on top of
+        what others changed since."""
         self._settled(self._flusher.answered(queue, batch))
         self.journal.try_write_held()
 

@@ -123,7 +123,7 @@ def _changes_in(records: Sequence[Record]) -> Changes:
 
 
 def _restore_times(operations: Sequence[OperationRecord], files: Mapping[int, DirtyFile]) -> list[DirtyFile]:
-    """Give each file the last mtime that was set after all its records; those that got one."""
+    """Give each file the last mtime that an operation set after all its records. Returns the files that got one."""
     find = {(file.store_id, ino & NUMBER_MASK): file for ino, file in files.items()}.get
     changed: dict[int, DirtyFile] = {}
     for record in operations:
@@ -160,9 +160,8 @@ def is_empty(library: Reader, store_id: bytes, number: int) -> bool:
 
 
 def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:
-    """The fill records as the flush records they stand for. One that no create, or no content, belongs to comes from
-    a damaged disk; it is settled, and the file's changes go the usual way. Of several for one create the newest
-    counts."""
+    """Convert fill records to the flush records that they stand for. A fill without its create or data comes from a
+    damaged disk: it is settled, and the file gets an ordinary flush. Of one create's fills the newest counts."""
     for record in reversed(journal.recovered):
         if not isinstance(record, FillRecord):
             continue
@@ -179,7 +178,7 @@ def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: C
 
 
 def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes: Changes) -> bytes | None:
-    """None when the journal has it no more, or it is damaged."""
+    """None if the journal has lost the data, or it is damaged."""
     taken = [change for change in changes.get(record.ino, ()) if change.seq <= record.upto]
     file = DirtyFile(record.ino, store_id, Inline(b""), 0, 0, 0)
     for change in taken:
@@ -218,13 +217,14 @@ def _restore_files(
             files[ino] = file
         else:
             unneeded.append(base.seq)
-    # without a base record it was not reported yet that it was written
+    # a write without a base record was never acknowledged
     unneeded += [record.seq for ino, records in changes.items() if ino not in bases for record in records]
     return files, unneeded
 
 
 def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:
-    """Whether the flush brings nothing new. One that ends at the same write may: the last chunk, or the close."""
+    """Whether the base contains all of the flush. With the same `upto` a flush may still add the last chunk, or make
+    the content final."""
     if flush.upto == base.upto:
         closes = flush.last and base.provisional
         return not closes and content_of(flush.change.operation).version_id == base.content.version_id

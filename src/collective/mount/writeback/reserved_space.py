@@ -1,8 +1,8 @@
-"""Room at the nodes that programs reserved for files (fallocate) and have not filled yet. Pure.
+"""Space at the nodes that programs reserved for files (fallocate) and have not filled yet. Pure.
 
-Theory: a file can fill its holes, and what was reserved behind its end; more is never kept for it. What a write needs
-is taken off. Since a chunk may be stored several times while it is being filled, the count begins anew from the holes
-whenever the library has the whole file. Nothing of this is written down: it lasts as long as the mount.
+Theory: a reservation never exceeds the file's holes plus the reserved range behind its end. Each write reduces it.
+Since a chunk may be stored several times while it is being filled, the reservation is recomputed from the holes
+whenever the library has the whole file. Reservations are not journalled: they last as long as the mount.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Reservation:
 
 
 class ReservedSpace:
-    """Of the files of one mount, by inode."""
+    """The reservations of one mount, by ino."""
 
     def __init__(self) -> None:
         self._files: dict[int, _Reservation] = {}
@@ -54,7 +54,7 @@ class ReservedSpace:
             self._keep(found, max(0, found.left_bytes - size_bytes))
 
     def update(self, ino: int, size_bytes: int, hole_bytes: int, *, is_stored: bool) -> None:
-        """The file is like this now; `is_stored`: in the library too."""
+        """Fit the reservation to the file's present size and holes. `is_stored`: the library has this state too."""
         found = self._files.get(ino)
         if found is None:
             return
@@ -64,7 +64,7 @@ class ReservedSpace:
             del self._files[ino]
 
     def cut(self, ino: int, size_bytes: int) -> None:
-        """A program gave the file this size: nothing is kept behind it."""
+        """The file was truncated: nothing stays reserved behind its new end."""
         found = self._files.get(ino)
         if found is not None:
             found.end = min(found.end, size_bytes)
@@ -76,7 +76,7 @@ class ReservedSpace:
             self._keep(found, 0)
 
     def next(self) -> int | None:
-        """One of the files, each in turn."""
+        """The ino of a file with a reservation, round-robin."""
         ino = next(iter(self._files), None)
         if ino is not None:
             self._files[ino] = self._files.pop(ino)

@@ -19,13 +19,13 @@ Cause = tuple[bytes, str, int]
 
 
 def cause_of(store_id: bytes, error: CollectiveError, size_bytes: int) -> Cause:
-    """The DataStore, and the message without its figures, which differ from file to file. Where room lacks, also the
-    size to a factor of two: a file that does not fit says nothing about smaller ones."""
+    """The DataStore, and the message without its figures, which differ from file to file. For Full, also the size to a
+    factor of two: a file that does not fit says nothing about smaller ones."""
     return store_id, re.sub(r"[\d.]+", "", error.message), size_bytes.bit_length() if isinstance(error, Full) else 0
 
 
 class RetryQueues:
-    """Those of one mount. The pauses of a queue grow from `first_seconds` to `last_seconds`."""
+    """The retry queues of one mount. The pauses of each grow from `first_seconds` to `last_seconds`."""
 
     def __init__(self, first_seconds: float, last_seconds: float) -> None:
         self._pause_seconds = first_seconds, last_seconds

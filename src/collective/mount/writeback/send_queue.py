@@ -2,25 +2,24 @@
 
     added -> (content uploaded) -> taken into a batch -> answered -> settled
 
-A content *holds* what was added after it until it is uploaded: who sees a new name, or another file's new content, sees
-what was closed before it too. It does so for HOLD_SECONDS at most, and not while its upload fails, so that a film on
-its way to a slow disk does not keep all other changes back; and for PATIENCE_SECONDS once somebody waits for one of
-them, such as another mount for the right to change the same folder. When neither an upload nor a batch is under way,
-waiting cannot help, and all holds end.
+A content *holds* later changes until it is uploaded, so that a reader who sees a new name, or another file's new
+content, also sees every file that was closed before. A hold ends after HOLD_SECONDS, and when the upload fails, so that
+a film on its way to a slow disk does not keep all other changes back. It ends after PATIENCE_SECONDS if a caller waits
+for a held change, as the recall of a lease does. When neither an upload nor a batch is under way, waiting cannot help,
+and all holds end.
 
-A batch is sent when nothing was added for 20 ms, or for as long as the batch before took, or at 512 changes, or a
-second after its first, or at once when a program waits: others see a single change at once, and a program that makes
+A batch is sent when nothing was added for 20 ms (or for as long as the previous batch took), at 512 changes, a second
+after its first change, or at once when a program waits. So others see a single change at once, and a program that makes
 many rarely pays the fixed price of a batch (three syncs, a signed entry, a notification of all members), on a slow
-machine too. A steady stream with longer gaps, such as photos that arrive over the network, gets one batch each
-STREAM_SECONDS, except for large contents and while the journal needs room. Nor does a removal or a replacing rename
-wait for that: it may release a lock file that a program at another home polls, or free a part of a quota.
-Even while a program waits, a batch gives an upload that has just begun 20 ms to join it.
+machine too. A steady stream with longer gaps, such as photos that arrive over the network, is paced to one batch each
+STREAM_SECONDS. Pacing is off for large contents, while the journal needs space, and for a removal or a replacing
+rename, which may release a lock file that another home polls, or free a part of a quota. Even while a program waits, a
+batch gives an upload that has just begun 20 ms to join it.
 
-A batch is sent again until it is answered: every operation carries its id, so the second time changes nothing.
-Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
-until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
-mount tries it again. A content that is refused because its chunks are on no node that answers keeps its place instead,
-and is uploaded again. After its first refusal it holds later changes as before.
+A batch is retried until it is answered; operations are idempotent by their ids. Only an answer settles an operation. A
+refused batch is halved until the bad operation stands alone. That one is *rejected*: it stays in the journal, and
+visible in this mount, until the next mount tries it again. A content that is refused because its chunks are on no node
+that answers keeps its place instead, and is uploaded again. After its first refusal it holds later changes as before.
 """
 
 from __future__ import annotations
@@ -52,28 +51,28 @@ LAG_SECONDS = 2.0  # a queue that is further behind is not paced: files that are
 SPACE_POLL_SECONDS = 0.1
 LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
-PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
-RESERVED_HOLD_SECONDS = 10.0  # of a create whose name is reserved: that ends after 15
+PATIENCE_SECONDS = 2.0  # a recall must be answered within 15 s, and a user's program waits for it
+RESERVED_HOLD_SECONDS = 10.0  # for a create whose name is reserved: a reservation lasts 15 s
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
-THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
-FULL_SECONDS = 25.0  # as for room in the journal
+THROTTLE_SECONDS = 4.0  # with the wait for journal space, less than a request's deadline
+FULL_SECONDS = 25.0  # as long as the wait for journal space
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 UNEXPECTED_OUTCOMES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
-PERMANENT_ERRORS = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and met again
+PERMANENT_ERRORS = (Refused, Corrupt, Conflict)  # caused by what a batch contains, so a retry fails too
 IsCommitted = Callable[[feed_pb2.OperationId], bool]
 
 
 @dataclass(eq=False, slots=True)
 class QueuedChange:
-    """One operation. `seqs` are the journal's records that are settled with it; without `change` (dropped meanwhile, or
-    nothing was left to send) it passes through unsent. Of a file's create, `mtime_ns` is the time that later changes
+    """One queued operation. `seqs` are the journal records that are settled with it. `change` is None while a content
+    is being uploaded, and if there is nothing to send. `mtime_ns`: for a file's create, the time that later changes
     gave the file."""
 
     seqs: list[int]
     change: submit_pb2.StagedOperation | None
     mtime_ns: int | None = None
-    takes_content: bool = False  # a create that no batch has: the file's content may go with it
+    takes_content: bool = False  # a create that is in no batch yet, so its file's content may join it
     of_directory: bool = False
     in_doubt: bool = False  # it was submitted before it came into this queue, and may be committed
     ticket: int = 0
@@ -81,8 +80,8 @@ class QueuedChange:
     hold_seconds: float = math.inf  # how long earlier contents may hold it, if its name is reserved
     operation_seq: int = 0  # of its operation record, which `seqs` may lack: see `StoreQueue.cancel_names`
     vacated: tuple[int, bytes] | None = None  # (parent, name): its source, if it is a cancelled replacing rename
-    refusal: CollectiveError | None = None  # once it is answered: why no home takes it
-    is_unexpected: bool = False  # it was taken, and did not end as it was asked
+    refusal: CollectiveError | None = None  # set with the answer, if that is a refusal
+    is_unexpected: bool = False  # accepted, but with one of UNEXPECTED_OUTCOMES
 
     @property
     def operation(self) -> feed_pb2.TreeOperation:
@@ -112,7 +111,7 @@ class StoreQueue:
         self._items: dict[int, QueuedChange] = {}  # by ticket
         self._by_inode: dict[int, set[QueuedChange]] = {}  # see `operations_on`
         self.creates: dict[int, QueuedChange] = {}  # of files that the library does not have, by inode number
-        self.rejected: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # what no home takes, and why
+        self.rejected: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []  # see `reject`
         self.failure: CollectiveError | None = None  # of the last attempt to send
         self.contents_in_doubt: list[QueuedChange] = []
         """Recovered contents that would outdate a removal if the coordinator still commits the dead mount's last batch.
@@ -141,14 +140,14 @@ class StoreQueue:
         return not (self._is_sending or self.schedule.takeable_count)
 
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
-        """Each operation that is not answered, with what keeps it from being sent, if anything does."""
+        """Each rejected or unanswered operation, with the error that keeps it back, if any."""
         yield from self.rejected
         yield from ((item.change.operation, self.failure) for item in self._items.values() if item.change is not None)
 
     # ------------------------------------------------------------ in
 
     def add(self, item: QueuedChange, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
-        """After everything added before. `ready`: it may be sent as it is. `holds`: see above."""
+        """Append an item. `ready`: it may be sent as it is. `holds`: it holds later changes until it is ready."""
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         item.added_at = asyncio.get_running_loop().time()
         self._items[item.ticket] = item
@@ -163,7 +162,7 @@ class StoreQueue:
         promised: bool = False,
         in_doubt: bool = False,
     ) -> QueuedChange:
-        """As `add`, of the journal's record `seq`."""
+        """As `add`, for the operation in the journal's record `seq`."""
         change = submit_pb2.StagedOperation(operation=operation, promised=promised)
         item = QueuedChange([seq], change, of_directory=of_directory, in_doubt=in_doubt, operation_seq=seq)
         if promised:  # a link is often a lock, and others may be about to save under a name that they still see
@@ -177,12 +176,12 @@ class StoreQueue:
         return item
 
     def let_pass(self, item: QueuedChange) -> None:
-        """It cannot be made ready soon: what was added after it goes on."""
+        """End the hold of an item that will not be ready soon."""
         self.schedule.let_pass(item.ticket)
         self._notify_sender()
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
-        """Go on past contents that have held the others for so long, up to the ticket `before`."""
+        """End the holds that are at least `seconds` old, of tickets below `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while 0 < (ticket := self.schedule.first_holding) < before and self._items[ticket].added_at <= latest:
             self.schedule.let_pass(ticket)
@@ -196,7 +195,7 @@ class StoreQueue:
             self.pass_contents(0.0, max(due, default=0))
 
     def make_ready(self, item: QueuedChange) -> None:
-        """`item.change` is what it shall be."""
+        """The item may be sent: its `change` is final."""
         self.schedule.make_ready(item.ticket)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
@@ -271,7 +270,7 @@ class StoreQueue:
                 del self._by_inode[number]
 
     def put_back(self, item: QueuedChange) -> None:
-        """It waits for one more `make_ready`. If it is taken, only from `upload_again`."""
+        """The item waits for one more `make_ready`. For an item in a batch, only `upload_again` may call this."""
         self.schedule.put_back(item.ticket)
         self._notify_sender()
 
@@ -281,12 +280,12 @@ class StoreQueue:
         self._notify_sender()
 
     def create_of(self, number: int) -> QueuedChange | None:
-        """The file's create, if a content of this moment may go with it: no other content came after it."""
+        """The file's queued create, if a content may join it now: no other content was queued after it."""
         item = self.creates.get(number)
         return item if item is not None and item.takes_content and self.schedule.last_holding < item.ticket else None
 
     def holds_only_attributes(self, item: QueuedChange) -> bool:
-        """Whether it holds all that was added after it, and none of that changes a name or a content."""
+        """Whether the item still holds later changes, and those only set attributes."""
         later = map(self._items.get, range(item.ticket + 1, self.schedule.last + 1))
         changes = (one and one.change and one.operation.WhichOneof("change") for one in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
@@ -306,8 +305,8 @@ class StoreQueue:
     async def finished(
         self, tickets: Iterable[int], check: Callable[[], None] | None = None, *, keeps_order: bool = False
     ) -> None:
-        """Return when none of these is queued any more; what may go goes at once, and soon also past contents, unless
-        `keeps_order`. Raises: what `check` does, which is asked now and then."""
+        """Return when none of the tickets is queued any more. Batches go at once meanwhile, and unless `keeps_order`
+        they overtake uploads after PATIENCE_SECONDS. Raises: what `check` raises, which is called at each wake-up."""
         waiting = self._items.keys() & tickets
         if not waiting:
             return
@@ -325,7 +324,7 @@ class StoreQueue:
             self._waiters -= 1
 
     async def throttle(self, most: int) -> None:
-        """Wait until the queue has room for another change.
+        """Wait until the queue is short enough for another change.
 
         A queue that is stuck for THROTTLE_SECONDS gets a higher limit, so that programs outlast an outage.
         Raises: Full when it has held `most` changes for FULL_SECONDS.
@@ -376,7 +375,7 @@ class StoreQueue:
             took_seconds = asyncio.get_running_loop().time() - began
 
     async def _gather(self, quiet_seconds: float) -> None:
-        """Return when the batch shall go: see above."""
+        """Return when the next batch is due; the module's docstring has the rules."""
         loop = asyncio.get_running_loop()
         latest = self._takeable_since + LONGEST_SECONDS
         seen = 0
@@ -416,7 +415,7 @@ class StoreQueue:
         return batch
 
     async def _send(self, batch: list[QueuedChange]) -> None:
-        """Until each operation of the batch is answered, or put back."""
+        """Return when each operation of the batch is answered or put back."""
         outcomes: dict[QueuedChange, submit_pb2.OperationOutcome] = {}
 
         async def submit(part: Sequence[QueuedChange]) -> CollectiveError | None:
@@ -449,7 +448,7 @@ class StoreQueue:
         self.wake()
 
     async def _submit(self, items: Sequence[QueuedChange]) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
-        """An outcome each, or why they are not taken like this; whatever else fails is tried again."""
+        """An outcome for each item, or the permanent error that refuses them together. Other errors are retried."""
         operations = [item.change for item in items if item.change is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
@@ -468,7 +467,7 @@ class StoreQueue:
                 return outcomes
 
     def reject(self, item: QueuedChange, error: CollectiveError) -> None:
-        """No home takes it."""
+        """Record a refused operation. It stays in the journal for the next mount."""
         change = item.operation.WhichOneof("change")
         self._observer.error("replay.left", change=change, reason=error.message)
         self.rejected.append((item.operation, error))
@@ -481,7 +480,7 @@ class StoreQueue:
             self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:
-        """All that wait in `finished` or `throttle` check again."""
+        """Make the callers of `finished` and `throttle` check again."""
         self._woken.set()
         self._woken.clear()
 

@@ -56,18 +56,18 @@ LONGEST_SECONDS = 86400.0  # the changes of a day are in the library, whatever t
 
 @dataclass(slots=True)
 class _Account:
-    """Of a file that was sent with waste or holes."""
+    """The waste and credit of a file that was sent with waste or holes."""
 
-    filled_bytes: int  # what it had at first, and all that was new in its contents
+    filled_bytes: int  # its initial data, plus the new bytes of each flush
     credit_bytes: int = 0
-    forgiven_at: float = -math.inf  # all that it wasted
+    forgiven_at: float = -math.inf  # when all its waste is forgiven
     ends_at: float = math.inf
     was_closed: bool = False
     is_complete: bool = False  # it stays so when others make it longer
 
 
 class SendTiming:
-    """Of the files of one mount. `may_defer`: whether the journal is safe enough for what changes in a DataStore."""
+    """For the files of one mount. `may_defer`: whether a DataStore's changes may stay in the journal for long."""
 
     def __init__(self, may_defer: Callable[[bytes], bool]) -> None:
         self._may_defer = may_defer
@@ -77,7 +77,7 @@ class SendTiming:
         self._began: dict[int, float] = {}  # ino -> when its last content did, if that was lately
 
     def is_due(self, file: DirtyFile, now: float, *, is_closed: bool = False) -> bool:
-        """Whether what the file has now may go. `is_closed`: a program has just closed it."""
+        """Whether the file's present content may be flushed now. `is_closed`: a program has just closed it."""
         account = self._account(file, now)
         is_download = _is_download(file, account, is_open=bool(file.writers) and not is_closed)
         if account.forgiven_at <= now and not is_download:
@@ -85,7 +85,7 @@ class SendTiming:
         waste = _waste(file, now, file.chunks.changed_bytes, file.extents.size_bytes, is_download=is_download)
         is_paid = waste <= _usable_credit(file, account, now, is_download=is_download)
         if is_paid or not 0 < len(file.records) < MOST_RECORDS or not self._may_defer(file.store_id):
-            return True  # without records the library has it all, and learns that it is the last
+            return True  # without records the flush only makes the provisional content final
         forgiven_at = max(account.forgiven_at, self._downloads_forgiven_at if is_download else -math.inf)
         return now >= min(forgiven_at - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
 
@@ -94,7 +94,7 @@ class SendTiming:
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
 
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
-        """Whether an open file is a download that should stay in the journal as long as that has room."""
+        """Whether an open file is a download that should stay in the journal as long as that has space."""
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
         may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_defer(file.store_id)
         return may_wait and _is_download(file, self._account(file, now), is_open=True)
@@ -145,7 +145,8 @@ class SendTiming:
         self._accounts[file.ino] = account
 
     def _charge_downloads(self, ino: int, waste: int, now: float) -> None:
-        """Where they are many. The debt is capped, so that one large file does not hold up the others for days."""
+        """Add waste to the shared debt of all downloads, if they are many. The debt is capped, so that one large file
+        does not hold up the others for days."""
         self._downloads[ino] = now
         if len(self._downloads) == MANY_DOWNLOADS and now < min(self._downloads.values()) + LONGEST_SECONDS:
             forgiven_at = max(now, self._downloads_forgiven_at) + waste / WASTE_BYTES_PER_SECOND
@@ -157,19 +158,19 @@ class SendTiming:
             account.was_closed = True
 
     def expire(self, now: float) -> None:
-        """Forget what is over."""
+        """Forget the flushes that began more than STEP_SECONDS ago."""
         for ino in [ino for ino, began in self._began.items() if began + STEP_SECONDS <= now]:
             del self._began[ino]
 
     def _account(self, file: DirtyFile, now: float) -> _Account:
-        """A blank one, which is not kept, for most files."""
+        """The file's account; for most files a blank one, which is not stored."""
         if (account := self._accounts.get(file.ino)) is not None and now < account.ends_at:
             return account
         return _Account(max(0, file.size_bytes - file.hole_bytes - file.extents.size_bytes))
 
 
 def _has_holes(file: DirtyFile, account: _Account) -> bool:
-    """By the account, since a stored content tells only of holes that are whole chunks."""
+    """Judged by the account, since a stored content reveals only holes that are whole chunks."""
     filled_bytes = account.filled_bytes + file.extents.size_bytes + file.zeros_bytes
     is_large = file.size_bytes > STREAM_BYTES
     return is_large and not account.is_complete and filled_bytes < COMPLETE_SHARE * file.size_bytes

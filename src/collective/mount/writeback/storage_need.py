@@ -1,7 +1,7 @@
 """How much space the data written into a mount will need at the nodes, and whether they have that much.
 
 Theory: a node stores whole chunks, so a file needs space for each chunk that a write touched, however little of it. A
-program learns that its data does not fit while it writes, and only then: accepted data has its place. So each write is
+program must learn at the write that its data does not fit; data that was accepted must fit later. So each write is
 checked against the free space that the coordinator reported last, less what waits in the journal, less what the nodes
 received since. A chunk that they have already, or one of zeros, counts as new until it is sent.
 """
@@ -20,7 +20,7 @@ from collective.mount.library_interface import Space
 from collective.mount.writeback.reserved_space import ReservedSpace
 
 CHUNK = MAX_CHUNK_SIZE_BYTES
-WAIT_SECONDS = 10.0  # how long a writer waits for contents on their way, which may take less than they could
+WAIT_SECONDS = 10.0  # how long a writer waits for running uploads, which may take less space than estimated
 POLL_SECONDS = 0.2
 
 
@@ -65,7 +65,7 @@ class ChangedChunks:
         return touched
 
     def truncated(self, size_bytes: int) -> None:
-        """Shorter, or longer by zeros, which take no room."""
+        """Shorter, or longer by zeros, which take no space."""
         shorter = min(size_bytes, self._size_bytes)
         if size_bytes != self._size_bytes and shorter % CHUNK:
             self._changed.add(shorter // CHUNK)
@@ -74,28 +74,28 @@ class ChangedChunks:
         self._count()
 
     def freeze(self, keep_start: int, keep_end: int) -> None:
-        """All are sent, but those in [keep_start, keep_end)."""
+        """Move the changed chunks to *sending*, except those in [keep_start, keep_end)."""
         kept = self._changed.intersection(range(keep_start // CHUNK, keep_end // CHUNK))
         kept_bytes = _stored_bytes(len(kept), self._size_bytes // CHUNK in kept, self._size_bytes)
         self._sending, self.sending_bytes = self._changed - kept, self.changed_bytes - kept_bytes
         self._changed, self.changed_bytes = kept, kept_bytes
 
     def thaw(self) -> None:
-        """They were not sent."""
+        """The flush was given up: its chunks count as changed again."""
         self._changed |= {chunk for chunk in self._sending if chunk * CHUNK < self._size_bytes}
         self.changed_bytes += self.sending_bytes
         self._sending, self.sending_bytes = set(), 0
         self._count()
 
     def settle(self) -> None:
-        """They are stored."""
+        """The flush is stored."""
         if self._need is not None and self.sending_bytes:
             self._need.stored(self.sending_bytes)
         self._sending, self.sending_bytes = set(), 0
 
     def count_in(self, need: StorageNeed | None, ino: int = 0) -> None:
-        """They are part of a mount's need from now on, as those of the file `ino`; None: of none, no process will send
-        them. Of what was being sent then, the nodes may have all."""
+        """Count these chunks in a mount's `need` from now on, as those of the file `ino`. None: stop counting them,
+        since they will not be sent; those that were being sent count as stored."""
         if self._need is not None:
             self._need.waiting_bytes -= self.changed_bytes
             if self.sending_bytes:
@@ -115,8 +115,8 @@ class ChangedChunks:
 
 
 def _stored_bytes(chunks: int, with_last: bool, size_bytes: int) -> int:
-    """What so many chunks of a content of this size take at a node, the one at its end among them or not; a content
-    that is small lies beside its name."""
+    """What `chunks` chunks of a content of this size take at a node; `with_last`: its last chunk is among them. An
+    inline content takes nothing."""
     if size_bytes <= INLINE_LIMIT_BYTES:
         return 0
     rest = size_bytes % CHUNK
@@ -124,22 +124,22 @@ def _stored_bytes(chunks: int, with_last: bool, size_bytes: int) -> int:
 
 
 class StorageNeed:
-    """Of everything that waits in one mount. `space` is what the coordinator reported last."""
+    """The node space that one mount's unsent data needs. `space` is what the coordinator reported last."""
 
     def __init__(self, space: Callable[[], Space], now: Callable[[], float]) -> None:
         self._space = space
         self._now = now
-        self._stored: deque[tuple[float, int]] = deque()  # (when, bytes) that the free space may not know of
+        self._stored: deque[tuple[float, int]] = deque()  # (when, bytes) that the last report may not include
         self._stored_bytes = 0  # their sum
         self.waiting_bytes = 0
         """What the nodes will have to store."""
         self.reserved = ReservedSpace()
         self._refused = (inf, -1)
-        """What a writer wanted who had waited in vain, and how much was free; one who wants less waits, and so does the
-        next one when there is more."""
+        """(bytes wanted, bytes free) of the last wait that timed out. Later writers wait only if they want less, or
+        more is free."""
 
     def stored(self, size_bytes: int) -> None:
-        """So much of what waited is at a node since now."""
+        """So many of the waiting bytes have just reached a node."""
         self.waiting_bytes -= size_bytes
         self._stored.append((self._now(), size_bytes))
         self._stored_bytes += size_bytes
@@ -162,13 +162,12 @@ class StorageNeed:
         return bool(space.total_bytes) and self.waiting_bytes + self._stored_bytes > space.free_bytes
 
     def fits(self, size_bytes: int) -> bool:
-        """Whether so much more surely does; else ask `wait_for_space`."""
+        """Whether so much more certainly fits; if not, call `wait_for_space`."""
         return size_bytes <= 0 or size_bytes <= self._space().free_bytes - self.taken_bytes()
 
     async def wait_for_space(self, more: Callable[[], int], is_sending: Callable[[], bool]) -> None:
-        """Return when `more()` bytes fit. While contents are on their way, or arrived so lately that the free space may
-        have been reported without them or with a part of them, that is waited for: by the first writer, not by each
-        that comes after it while nothing more gets free. Raises: Full."""
+        """Return when `more()` bytes fit. Waits while uploads are running or too recent for the last report, since they
+        may take less than estimated. After one such wait has timed out, similar writes fail at once. Raises: Full."""
         deadline = self._now() + WAIT_SECONDS
         while (wanted := more()) > 0 and (space := self.space()).total_bytes and wanted > space.free_bytes:
             is_another = wanted < self._refused[0] or space.free_bytes > self._refused[1]

@@ -15,7 +15,7 @@ from collective.core.errors import CollectiveError, NotFound
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import feed_pb2
 
-MAX_DEPTH = 4096  # no path is deeper; a ring of folders ends here
+MAX_DEPTH = 4096  # no path is deeper; this ends a cycle of folders
 
 
 class UnsentChange(NamedTuple):

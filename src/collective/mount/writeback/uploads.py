@@ -1,4 +1,4 @@
-"""Stores a frozen content at a node, put together from the journal and the content below, and makes its operation.
+"""Assembles a frozen content from the journal and its base, uploads it to a node, and makes its operation.
 
 Small ones are read from the journal in batches, so that they reach the node together and share its calls and syncs.
 Uploads are throttled while programs write: both need the same cores, and what was written is in the journal already.
@@ -46,7 +46,7 @@ ReadParts = Callable[[Parts], Awaitable[None]]
 
 
 class UploadPacer:
-    """One mount's. `hurried` says that the journal needs its room; `now` is the clock that `sleep` goes by."""
+    """Throttles one mount's uploads. `hurried`: whether the journal needs space. `now` is the clock of `sleep`."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class UploadPacer:
             self._quiet_from = self._now() + QUIET_SECONDS
 
     async def throttle(self, size_bytes: int) -> None:
-        """Before so much is read for an upload."""
+        """Wait before so much is read for an upload, while programs write much."""
         latest = self._now() + size_bytes / BUSY_BYTES_PER_SECOND
         while not self._hurried() and (left := min(latest, self._quiet_from) - self._now()) > 0:
             await self._sleep(left)
@@ -82,7 +82,7 @@ def read_journal(journal: Journal, file: DirtyFile | FrozenContent) -> bytes:
 
 
 def _base_ranges(pieces: list[Piece]) -> list[tuple[int, int]]:
-    """What to read of the content below, so that each segment is fetched once. One that is overwritten whole is left
+    """The ranges to read of the base, so that each segment is fetched once. A segment that is overwritten whole is left
     out: it may be damaged."""
     ranges: list[tuple[int, int]] = []
     for piece in pieces:
@@ -93,12 +93,11 @@ def _base_ranges(pieces: list[Piece]) -> list[tuple[int, int]]:
 
 
 class DamagedBase(Corrupt):
-    """A content needs bytes of the one below it, and every holder has lost them."""
+    """A content needs bytes of its base, and every holder has lost them."""
 
 
 class FrozenBytes:
-    """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
-    times at once."""
+    """Reads the bytes of one frozen content, throttled by `pace`. `read` may be called concurrently."""
 
     def __init__(
         self, frozen: FrozenContent | DirtyFile, read_parts: ReadParts, open_source: OpenSource, pace: UploadPacer
@@ -161,7 +160,7 @@ class FrozenBytes:
 
 
 class Uploads:
-    """Those of one mount. Close it when the last is over."""
+    """The uploads of one mount. Close it after the last one has ended."""
 
     def __init__(
         self,
