@@ -466,11 +466,8 @@ class FileFlusher:
     def upload_again(self, queue: StoreQueue, lost: list[QueuedChange]) -> None:
         """Restart the uploads whose chunks the coordinator did not find. Those of removed files are discarded."""
         flushes = [flush for item in lost if (flush := self._journalled.get(item)) and not flush.file.unowned]
-        for flush in flushes:  # withdraw the journalled operation; the content keeps its place in the queue
-            del self._journalled[flush.item]
-            flush.queue.put_back(flush.item)
-            self._journal.settle(flush.item.seqs)
-            flush.item.change, flush.item.seqs = None, []
+        for flush in flushes:
+            self._withdraw(flush)
         for item in lost:
             if item.change is not None:  # its file is removed, and the removal may expect this content
                 item.change.content_discarded = True
@@ -484,6 +481,14 @@ class FileFlusher:
                 reason = "the coordinator does not find the uploaded chunks"
                 self._upload_failed(flush, Unreachable(reason, "look at the nodes in `collective status`"))
             self._start(flush)
+
+    def _withdraw(self, flush: Flush) -> None:
+        """Take back a journalled operation that is not committed. The content keeps its place in the queue."""
+        item = flush.item
+        del self._journalled[item]
+        flush.queue.put_back(item)
+        self._journal.settle(item.seqs)
+        item.change, item.seqs = None, []
 
     def _reject(self, flush: Flush, error: CollectiveError) -> None:
         """The coordinator refused the content. Unless the file is removed, the flush stays active: fsync reports the
