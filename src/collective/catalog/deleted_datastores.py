@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collective.catalog.datastores import own_datastore_at, rename_datastore
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DELETED, DataStore
+from collective.catalog.models import DELETED, DataStore, path_text
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
 
@@ -21,7 +21,7 @@ def delete_datastore(writer: FeedWriter, path: bytes) -> DataStore:
         store = own_datastore_at(writer, path)
         query = "SELECT 1 FROM links WHERE store = ? AND parent = ? LIMIT 1"
         if writer.database.has(query, store.store_number, ROOT_NUMBER):
-            raise Conflict(f"{path.decode(errors='replace')} holds files", "delete them too: --recursive")
+            raise Conflict(f"{path_text(path)} holds files", "delete them too: --recursive")
         return rename_datastore(writer, path, _hidden(store.feed_id, path))
 
 
@@ -30,7 +30,7 @@ def bring_datastore_back(writer: FeedWriter, path: bytes) -> DataStore:
     with writer.database.change():
         deleted = [one for one in writer.reader.own_datastores() if one.path == _hidden(one.feed_id, path)]
         if not deleted:
-            raise NotFound(f"no DataStore of yours was deleted at {path.decode(errors='replace')}")
+            raise NotFound(f"no DataStore of yours was deleted at {path_text(path)}")
         return rename_datastore(writer, deleted[-1].path, path, may_move=True)
 
 

@@ -14,7 +14,7 @@ from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import GRANT_ID_BYTES
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import counts_in, path_covers, rights_text
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
@@ -69,7 +69,7 @@ def withdraw_orphaned_grants(writer: FeedWriter, *, were_moved: bool = False) ->
                     "grant.withdrawn",
                     subject=grant.subject,
                     rights=rights_text(grant),
-                    path=grant.path.decode(errors="replace"),
+                    path=path_text(grant.path),
                     reason="its DataStore was renamed or deleted; grant it anew where it is meant",
                 )
     if changes:
@@ -95,7 +95,7 @@ def check_nothing_opens(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], 
             for right in one.rights
         }
         if not grant.sealed_sub_path and not set(grant.rights) <= held:
-            inner, outer = store.path.decode(errors="replace"), path.decode(errors="replace")
+            inner, outer = path_text(store.path), path_text(path)
             raise Conflict(
                 f"{grant.subject} would get rights in {inner} too, which lies below {outer}",
                 f"grant them in {inner} first if that is meant; else give that DataStore another path",

@@ -17,7 +17,7 @@ from itertools import product
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import GRANT_ID_BYTES, give_promised
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
@@ -75,7 +75,7 @@ class Revocation:
                     changes.append(_with_rights(grant, os.urandom(GRANT_ID_BYTES), kept))
         if not withdrawn:
             raise NotFound(
-                f"{pattern} was granted nothing like that in {self.path.decode(errors='replace')}",
+                f"{pattern} was granted nothing like that in {path_text(self.path)}",
                 "`collective datastore show` lists the grants of a DataStore",
             )
         if is_checked:

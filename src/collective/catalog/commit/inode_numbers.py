@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.state.stores import NUMBER_GAP
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Full, Refused, Unreachable
@@ -150,7 +150,7 @@ def take_some(writer: FeedWriter, store_id: bytes, count: int) -> range:
     if taken is None:
         store = writer.reader.store(store_id)
         raise Unreachable(
-            f"this home has no inode numbers for new files in {store.path.decode(errors='replace')} left,"
+            f"this home has no inode numbers for new files in {path_text(store.path)} left,"
             " and only the owner gives more",
             f"try again when {store.owner} is back, or save in a DataStore of your own",
         )

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from collective.catalog.database.connection import Database
 from collective.catalog.feeds.contacts import forget_contacts, known_contacts, never_connected
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
+from collective.catalog.models import path_text
 from collective.catalog.state.datastore_claims import is_given_up
 from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
@@ -278,4 +279,4 @@ def _lacking_snapshots(writer: FeedWriter) -> Iterable[str]:
     for store in writer.reader.own_datastores():
         feed = writer.reader.feed(store.feed_id)
         if lacks_snapshot(writer.reader, store.feed_id) or (feed and feed.opened_seq < feed.dropped_seq):
-            yield store.path.decode(errors="replace")
+            yield path_text(store.path)

@@ -13,7 +13,7 @@ from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, located
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
@@ -67,7 +67,7 @@ class CommittedTree:
             return NotFound("/ is the whole library, not a DataStore", "name one of those in it: collective ls")
         for store in self._stores if owner in (None, self._own_domain) else ():
             if store.is_deleted and store.owner == self._own_domain and path_covers(store.path_before, path):
-                deleted = store.path_before.decode(errors="replace")
+                deleted = path_text(store.path_before)
                 return NotFound(
                     f"the DataStore {deleted} was deleted",
                     f"to bring it back: collective datastore delete {quote(deleted)} --undo;"
@@ -75,9 +75,9 @@ class CommittedTree:
                 )
         from difflib import get_close_matches  # a millisecond that no other command waits for
 
-        shown_path = path.decode(errors="replace")
+        shown_path = path_text(path)
         visible = [store for store in self._stores if owner in (None, store.owner) and not store.is_deleted]
-        known = [store.path.decode(errors="replace") for store in visible]
+        known = [path_text(store.path) for store in visible]
         near = get_close_matches("/".join(shown_path.split("/")[:2]), known, n=1)
         meant = f"is {near[0]} meant? Else " if near else ""
         return NotFound(
@@ -146,7 +146,7 @@ class CommittedTree:
             store = self._readable_store(parent_ino)
             if rows := self._database.rows(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name):
                 return _nodes(store, rows)[0]
-        raise NotFound(f"there is no {name.decode(errors='replace')}")
+        raise NotFound(f"there is no {path_text(name)}")
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> list[tuple[bytes, Node]]:
         """A page of a directory: names above `after` in byte order. Raises: NotFound, Refused."""
@@ -267,7 +267,7 @@ class CommittedTree:
 def check_readable(store: DataStore, own_domain: str) -> DataStore:
     """The DataStore itself. Raises: Refused, where this home does not have its key."""
     if not store.readable:
-        path = store.path.decode(errors="replace")
+        path = path_text(store.path)
         raise Refused(f"{path} of {store.owner} cannot be read from here", store.grant_hint("read", own_domain))
     return store
 

@@ -7,7 +7,7 @@ bounds, between which files were only added.
 
 from __future__ import annotations
 
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.wire import feed_pb2
@@ -54,7 +54,7 @@ def place_to_show(reader: Reader, store: DataStore, at_ns: int) -> tuple[int, st
         _wall_ns(reader, feed.id, feed.dropped_seq + 1) // 1_000_000,
     )[0]
     upper = first_credible - 1
-    cause = f"this home has only a snapshot of {store.path.decode(errors='replace')} for that time"
+    cause = f"this home has only a snapshot of {path_text(store.path)} for that time"
     if first_ended <= lower:
         return upper, f"{cause}, with times out of order: files may be missing, older or newer"
     has_undated = reader.database.has(

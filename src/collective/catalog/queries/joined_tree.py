@@ -23,6 +23,7 @@ from collective.catalog.models import (
     content_in,
     folder_entries,
     leading_folder,
+    path_text,
 )
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
 from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
@@ -237,7 +238,7 @@ class JoinedTree:
             node = self.get(located(store, ROOT_NUMBER))
         for name in filter(None, rest.split(b"/")):
             if not node.is_directory:
-                raise NotFound(f"there is no {path.decode(errors='replace')}")
+                raise NotFound(f"there is no {path_text(path)}")
             try:
                 node = self.lookup(node.ino, name)
             except Refused:  # the one to ask for is the innermost DataStore
@@ -247,7 +248,7 @@ class JoinedTree:
                 if node.ino in self.committed().namespace.synthetic:
                     with suppress(NotFound):  # refused in a DataStore of which only what is granted inside it is shown
                         check_readable(self.datastore_at(path, owner)[0], self._reader.own_domain)
-                raise NotFound(f"there is no {path.decode(errors='replace')}") from None
+                raise NotFound(f"there is no {path_text(path)}") from None
         return node
 
     def path_of(self, store: DataStore, number: int) -> bytes:

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CommittedTree
 from collective.catalog.queries.feed_times import place_to_show
@@ -64,7 +64,7 @@ class PastTree:
             return self._reader.tree.resolve(path, owner)  # a folder that leads to DataStores
         top = self._reader.tree.resolve(store.path, store.owner)
         if self._last_change(store) < CHANGES_PER_SEQ:  # before its first entry
-            raise NotFound(f"there was no {store.path.decode(errors='replace')} at that time")
+            raise NotFound(f"there was no {path_text(store.path)} at that time")
         with self._one_state():
             names = self._names(store)
             if node := self._below(store, top, rest, names):
@@ -72,7 +72,7 @@ class PastTree:
             if node := self._below(store, top, rest, names, PastNames()):
                 self.notes.append(LATER_NAMES)
                 return node
-        raise NotFound(f"there was no {path.decode(errors='replace')} at that time", "; ".join(self.notes))
+        raise NotFound(f"there was no {path_text(path)} at that time", "; ".join(self.notes))
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a folder: names above `after` in byte order. Raises: NotFound, Refused."""
@@ -117,7 +117,7 @@ class PastTree:
         path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
         for inner in tree.namespace.roots.values():
             if path_covers(path, shown := tree.shown_path(inner)) and self._last_change(inner) >= CHANGES_PER_SEQ:
-                note = f"the DataStore {shown.decode(errors='replace')} may be left out: ask for it by that path"
+                note = f"the DataStore {path_text(shown)} may be left out: ask for it by that path"
                 if note not in self.notes:
                     self.notes.append(note)
 
@@ -227,7 +227,7 @@ class PastTree:
             self._past_names[store.feed_id] = PastNames(None if self._is_one_store else last_seq)  # a restore: latest
         if not self._past_names[store.feed_id].catch_up(self._reader, store):
             self._past_names[store.feed_id] = PastNames()
-            self.notes.append(f"{store.path.decode(errors='replace')} {UNKNOWN_NAMES}")
+            self.notes.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
         return self._past_names[store.feed_id]
 
     def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:

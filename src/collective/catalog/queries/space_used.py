@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from collective.catalog.database.connection import Database
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.queries.earlier_contents import earlier_contents, member_of, small_earlier_bytes
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
@@ -153,7 +153,7 @@ def count_for(reader: Reader, store: DataStore, member: str) -> tuple[dict[str, 
 
 def quota_left(store: DataStore, used: dict[str, int], member: str, earlier: dict[str, int]) -> QuotaLeft | None:
     """How much a member may still add to a DataStore; None: no quota counts for it."""
-    path = store.path.decode(errors="replace")
+    path = path_text(store.path)
     found: list[QuotaLeft] = []
     if store.limits.quota_bytes:
         total = sum(used.values())

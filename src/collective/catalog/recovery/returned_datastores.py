@@ -12,7 +12,7 @@ from dataclasses import replace
 from collective.catalog.datastores import check_free
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.limits import limits_of
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.tree.namespace import marked
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
@@ -49,7 +49,7 @@ def _path_for(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, stor
         return path
     top, slash, rest = path[1:].partition(b"/")
     kept = store.path if store else marked(b"/" + top, b"-" + definition.feed_id[:4].hex().encode()) + slash + rest
-    _report(writer, path, "path", f"it is taken; the DataStore is at {kept.decode(errors='replace')}")
+    _report(writer, path, "path", f"it is taken; the DataStore is at {path_text(kept)}")
     return kept
 
 
@@ -70,4 +70,4 @@ def _keep_retention(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition
 
 
 def _report(writer: FeedWriter, path: bytes, change: str, reason: str) -> None:
-    writer.observer.warning("catalog.replay_refused", path=path.decode(errors="replace"), change=change, reason=reason)
+    writer.observer.warning("catalog.replay_refused", path=path_text(path), change=change, reason=reason)

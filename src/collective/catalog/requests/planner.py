@@ -17,7 +17,7 @@ from blake3 import blake3
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.commit.preconditions import content_of, expectation_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node
+from collective.catalog.models import DataStore, Node, path_text
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.state.kept_files import has_housekeeping_name
@@ -49,7 +49,7 @@ class Plan:
 
 def shown_path(path: bytes, owner: str = "") -> str:
     """With the `owner` that a request named, a command in a hint means the same DataStore."""
-    return path.decode(errors="replace") + (owner and f"@{owner}")
+    return path_text(path) + (owner and f"@{owner}")
 
 
 def locate(writer: FeedWriter, path: bytes, owner: str) -> tuple[DataStore, list[bytes]]:

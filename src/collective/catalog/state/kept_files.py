@@ -12,7 +12,7 @@ import re
 import stat
 from collections.abc import Callable
 
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.queries.feed_times import place_in_feed
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.epochs import seq_of_age
@@ -121,6 +121,6 @@ def refusal(store: DataStore) -> str:
     days, rest = divmod(store.limits.keep_seconds, 86_400)
     time = format_count(days, "day") if days and not rest else format_count(store.limits.keep_seconds, "second")
     return (
-        f"{store.path.decode(errors='replace')} is append-only: no file can be changed or removed before {time} have"
+        f"{path_text(store.path)} is append-only: no file can be changed or removed before {time} have"
         " passed since it was written"
     )

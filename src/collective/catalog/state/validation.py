@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from google.protobuf.message import Message
 
 from collective.catalog.limits import check_limits
+from collective.catalog.models import path_text
 from collective.core.address import parse_address, parse_pattern, validate_domain, validate_name
 from collective.core.errors import Refused
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES, VersionLayout
@@ -132,4 +133,4 @@ def _check_size(message: Message) -> None:
 
 
 def _shown(path: bytes) -> str:
-    return repr(path[:120].decode(errors="replace"))
+    return repr(path_text(path[:120]))

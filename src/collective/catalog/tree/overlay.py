@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from collective.catalog.models import DataStore, Inline, Node, content_in, folder_entries
+from collective.catalog.models import DataStore, Inline, Node, content_in, folder_entries, path_text
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, InodeRow, apply_operation
 from collective.catalog.tree.overrides import (
@@ -259,7 +259,7 @@ class Overlay:
             node = self.base.lookup(parent_ino, name)
             return self.get(node.ino) if node.ino in self.nodes else node
         if override is None or not override.child:
-            raise NotFound(f"there is no {name.decode(errors='replace')}")
+            raise NotFound(f"there is no {path_text(name)}")
         return self.get(override.child)
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> list[tuple[bytes, Node]]:
