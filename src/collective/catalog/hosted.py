@@ -57,8 +57,7 @@ def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
     with writer.database.change():
         last = writer.database.value("SELECT max(value) FROM meta WHERE key GLOB ?", f"{_BEGUN}*") or 0
         writer.database.set_meta(f"{_BEGUN}{version_id.hex()} {node}", last + 1)
-        older = "SELECT key FROM meta WHERE key GLOB ? ORDER BY value DESC LIMIT -1 OFFSET ?"
-        writer.database.execute(f"DELETE FROM meta WHERE key IN ({older})", f"{_BEGUN}*", BEGUN_KEPT)
+        writer.database.trim_meta(_BEGUN, BEGUN_KEPT)
 
 
 def forget_begun(writer: FeedWriter, version_ids: Iterable[bytes]) -> None:

@@ -317,6 +317,16 @@ class Database:
         """Add to the number under a key, which begins at 0, as a `change`."""
         self.execute("INSERT INTO meta VALUES (?1, ?2) ON CONFLICT DO UPDATE SET value = value + ?2", key, by)
 
+    def meta_with_prefix(self, prefix: str) -> dict[str, int]:
+        """The numbers whose keys begin with a prefix, by the rest of the key, in key order."""
+        rows = self.rows("SELECT key, value FROM meta WHERE key GLOB ? ORDER BY key", f"{prefix}*")
+        return {key.removeprefix(prefix): value for key, value in rows}
+
+    def trim_meta(self, prefix: str, keep: int) -> None:
+        """Delete the keys that begin with a prefix, except the `keep` with the highest numbers, as a `change`."""
+        lowest = "SELECT key FROM meta WHERE key GLOB ? ORDER BY value DESC LIMIT -1 OFFSET ?"
+        self.execute(f"DELETE FROM meta WHERE key IN ({lowest})", f"{prefix}*", keep)
+
     def move_marks(self, tree: int, new_tree: int) -> None:
         """Move pins and times of reading (catalog/retention), which `meta` has as KIND TREE INODE."""
         query = "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)"

@@ -16,7 +16,6 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.models import DataStore
 from collective.catalog.retention.pins import is_pinned
-from collective.catalog.retention.popular import keep_newest
 from collective.core.sizes import MIB
 from collective.wire import feed_pb2
 
@@ -46,7 +45,7 @@ def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
         for version_id, now in opened.items():
             for store, number in database.rows("SELECT store, number FROM inodes WHERE version_id = ?", version_id):
                 database.set_meta(f"{_OPENED}{store} {number}", int(now))
-        keep_newest(writer, _OPENED, MOST_OPENED)
+        database.trim_meta(_OPENED, MOST_OPENED)
 
 
 def longest_unopened(

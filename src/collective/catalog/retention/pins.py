@@ -94,8 +94,8 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
         store.store_number: store for store in writer.reader.datastores() if store.is_hidden or not store.is_deleted
     }
     tree, found = writer.reader.tree.committed(), []
-    for key, value in writer.database.rows("SELECT key, value FROM meta WHERE key LIKE ? ORDER BY key", f"{_KEY}%"):
-        store_number, number = map(int, key.removeprefix(_KEY).split())
+    for place, value in writer.database.meta_with_prefix(_KEY).items():
+        store_number, number = map(int, place.split())
         if store_number in stores and (path := tree.own_path(stores[store_number], number)) is not None:
             found.append(Pinned(stores[store_number], number, path, value == _INHERITED))
     return found

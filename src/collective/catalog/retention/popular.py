@@ -78,15 +78,9 @@ def note_read(writer: FeedWriter, read: Mapping[bytes, float], stores: Collectio
             if place := next((f"{store} {number}" for store, number in files if store in shown), None):
                 _note(writer, place, int(now))
         oldest = int(max(read.values())) - REMEMBERED_SECONDS
-        writer.database.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", oldest)
+        writer.database.execute("DELETE FROM meta WHERE key GLOB ? AND value < ?", f"{_READ}*", oldest)
         for kind in (_READ, POPULAR):
-            keep_newest(writer, kind, MOST_FILES)
-
-
-def keep_newest(writer: FeedWriter, kind: str, count: int) -> None:
-    """Of the times in `meta` whose keys begin with `kind`, delete all but the newest."""
-    older = f"SELECT key FROM meta WHERE {_keys(kind)} ORDER BY value DESC LIMIT -1 OFFSET ?"
-    writer.database.execute(f"DELETE FROM meta WHERE key IN ({older})", count)
+            writer.database.trim_meta(kind, MOST_FILES)
 
 
 def _note(writer: FeedWriter, place: str, now: int) -> None:
@@ -98,16 +92,12 @@ def _note(writer: FeedWriter, place: str, now: int) -> None:
         writer.database.set_meta(_READ + place, now)
 
 
-def _keys(kind: str) -> str:
-    return f"key > '{kind}' AND key < '{kind.rstrip()}!'"  # what begins so, by the index
-
-
 def popular_files(writer: FeedWriter) -> list[PopularFile]:
     """Those that still exist and that this home may read; the last read first."""
     stores = {store.store_number: store for store in writer.reader.datastores() if store.readable}
     found = []
-    for key, read_at in writer.database.rows(f"SELECT key, value FROM meta WHERE {_keys(POPULAR)} ORDER BY value DESC"):
-        store_number, number = map(int, key.removeprefix(POPULAR).split())
+    for place, read_at in writer.database.meta_with_prefix(POPULAR).items():
+        store_number, number = map(int, place.split())
         if (store := stores.get(store_number)) is None:
             continue
         for version_id, size, is_here, is_placed in writer.database.rows(
@@ -121,8 +111,8 @@ def popular_files(writer: FeedWriter) -> list[PopularFile]:
             store.feed_id,
             writer.own_domain,
         ):
-            found.append(PopularFile(read_at, key, store, version_id, size, bool(is_here), bool(is_placed)))
-    return found
+            found.append(PopularFile(read_at, POPULAR + place, store, version_id, size, bool(is_here), bool(is_placed)))
+    return sorted(found, key=lambda file: -file.read_at)
 
 
 def forget_longest_unread(writer: FeedWriter, wanted_bytes: int) -> set[tuple[bytes, bytes]]:
@@ -134,8 +124,8 @@ def forget_longest_unread(writer: FeedWriter, wanted_bytes: int) -> set[tuple[by
 
 def forget_other_stores(writer: FeedWriter, stores: Collection[int]) -> None:
     """The configuration asks for popular copies in these DataStores (numbers) alone."""
-    keys = writer.database.column(f"SELECT key FROM meta WHERE {_keys(POPULAR)}")
-    _forget(writer, [key for key in keys if int(key.split()[1]) not in stores])
+    places = writer.database.meta_with_prefix(POPULAR)
+    _forget(writer, [POPULAR + place for place in places if int(place.split()[0]) not in stores])
 
 
 def _forget(writer: FeedWriter, keys: Sequence[str]) -> None:

@@ -72,5 +72,5 @@ def note_absent_nodes(writer: FeedWriter, addresses: Iterable[str]) -> None:
 
 def absent_seconds(writer: FeedWriter) -> dict[str, int]:
     """By address: how long this home has run without each node of `note_absent_nodes`."""
-    rows = writer.database.rows("SELECT key, value FROM meta WHERE key GLOB ?", f"{_ABSENT}*")
-    return {key.removeprefix(_ABSENT): running_seconds(writer) - since for key, since in rows}
+    absent = writer.database.meta_with_prefix(_ABSENT)
+    return {address: running_seconds(writer) - since for address, since in absent.items()}
