@@ -25,7 +25,7 @@ from collective.catalog.limits import change_limits, inherit_retention, limits_o
 from collective.catalog.models import DataStore, Member, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
-from collective.catalog.state.validation import check_datastore_path, check_definition, check_grant
+from collective.catalog.state.validation import ID_BYTES, check_datastore_path, check_definition, check_grant
 from collective.catalog.tree.namespace import free_prefix, marked
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_pattern
@@ -287,7 +287,7 @@ def grant(
             f" collective datastore create {quote(path_text(path))} --from-folder",
         )
     made = feed_pb2.Grant(
-        id=os.urandom(16),
+        id=os.urandom(ID_BYTES),
         subject=str(pattern),
         feed_id=next((store.feed_id for store in covered if store.path == path), b""),
         path=path,
@@ -313,7 +313,7 @@ def grant_again(writer: FeedWriter, given: Iterable[feed_pb2.Grant], source: byt
     key = writer.reader.current_key(store)
     grants = [
         feed_pb2.Grant(
-            id=os.urandom(16),
+            id=os.urandom(ID_BYTES),
             subject=one.subject,
             feed_id=store.feed_id,
             path=store.path,

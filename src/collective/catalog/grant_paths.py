@@ -13,9 +13,9 @@ from copy import deepcopy
 from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.invites import GRANT_ID_BYTES
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import counts_in, path_covers, rights_text
+from collective.catalog.state.validation import ID_BYTES
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 
@@ -116,5 +116,5 @@ def _copies_below(grant: feed_pb2.Grant, stores: Sequence[DataStore]) -> Iterato
 
 def _copy_for(grant: feed_pb2.Grant, store: DataStore, id_: bytes = b"") -> feed_pb2.Grant:
     copy = deepcopy(grant)
-    copy.id, copy.path, copy.feed_id = id_ or os.urandom(GRANT_ID_BYTES), store.path, store.feed_id
+    copy.id, copy.path, copy.feed_id = id_ or os.urandom(ID_BYTES), store.path, store.feed_id
     return copy

@@ -15,11 +15,11 @@ from collective.catalog.entries.entry import decode, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
+from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import member_identity
 from collective.core.errors import NotFound, Refused
 from collective.wire import admission_pb2, feed_pb2
 
-GRANT_ID_BYTES = 16
 ARRIVALS_KEPT_MILLISECONDS = 31 * 86_400_000  # no invite counts longer
 
 
@@ -191,7 +191,7 @@ def _promised(writer: FeedWriter, found: Invitation, domain: str) -> Iterable[fe
             continue
         seed = found.invite.id + domain.encode() + index.to_bytes(4, "big")
         yield feed_pb2.Grant(
-            id=sha256(seed).digest()[:GRANT_ID_BYTES],
+            id=sha256(seed).digest()[:ID_BYTES],
             subject=member_identity(domain),
             feed_id=store.feed_id,
             path=store.path,

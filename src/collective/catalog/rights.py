@@ -16,10 +16,11 @@ from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
-from collective.catalog.invites import GRANT_ID_BYTES, give_promised
+from collective.catalog.invites import give_promised
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
+from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
 from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
@@ -72,7 +73,7 @@ class Revocation:
                 withdrawn.append(_with_rights(grant, grant.id, grant.rights if path == self.path else taken))
                 changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
                 if kept := set(grant.rights) - taken:
-                    changes.append(_with_rights(grant, os.urandom(GRANT_ID_BYTES), kept))
+                    changes.append(_with_rights(grant, os.urandom(ID_BYTES), kept))
         if not withdrawn:
             raise NotFound(
                 f"{pattern} was granted nothing like that in {path_text(self.path)}",

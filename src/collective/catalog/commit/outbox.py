@@ -158,14 +158,14 @@ def queued_versions(writer: FeedWriter) -> list[tuple[bytes, bytes]]:
 
 def has_work(writer: FeedWriter, store_id: bytes, *, refused: bool = False) -> bool:
     """Whether a change waits to be sent, before which no later one may be done; or one was `refused`."""
-    states = WAITING, REFUSED if refused else WAITING
+    states = WAITING, REFUSED if refused else WAITING  # in one query: a waiting change may be refused between two
     query = "SELECT 1 FROM staged WHERE feed_id = ? AND state IN (?, ?) LIMIT 1"
     return writer.database.has(query, store_id, *states)
 
 
 def awaits_entry(writer: FeedWriter, store_id: bytes) -> bool:
     """Whether the owner has done a change whose entry has not arrived."""
-    return writer.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1", store_id, DONE)
+    return writer.reader.has_queued(store_id, DONE)
 
 
 def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[QueuedRow]:

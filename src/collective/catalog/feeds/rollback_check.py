@@ -104,6 +104,12 @@ def newest_kept_head(writer: FeedWriter, feed_id: bytes) -> feed_pb2.Position | 
     return max(filter(None, heads), key=lambda head: (head.epoch_number, head.seq), default=None)
 
 
+def lost_head(writer: FeedWriter, feed_id: bytes) -> feed_pb2.Position | None:
+    """The newest kept head of an own feed, if the feed in the database ends before that head."""
+    head, kept = writer.reader.head(feed_id), newest_kept_head(writer, feed_id)
+    return kept if kept and (kept.epoch_number, kept.seq) > (head.epoch_number, head.seq) else None
+
+
 def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> bool:
     with writer.database.lock:
         here = writer.reader.head(feed_id)

@@ -276,8 +276,7 @@ class JoinedTree:
         """Whether a queued change gives or takes a name, and the owner has not answered all queued changes."""
         if not self._ask(parent_ino, lambda tree: isinstance(tree, Overlay) and tree.overrides_name(parent_ino, name)):
             return False
-        query = "SELECT 1 FROM staged WHERE feed_id = ? AND state = 'waiting' LIMIT 1"
-        return self._reader.database.has(query, self.get(parent_ino).store_id)
+        return self._reader.has_queued(self.get(parent_ino).store_id, "waiting")
 
     def folder_state(self, folder: Node) -> tuple[int, ...]:
         """A folder's dates and counts, to compare for changes of its names. The dates alone miss some: queued changes

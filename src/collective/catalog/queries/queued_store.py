@@ -111,18 +111,17 @@ class QueuedStore:
         end."""
         if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
             return True
-        database = self._reader.database
-        in_state = "SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1"
-        if not database.has(in_state, store.feed_id, "refused") or database.has(in_state, store.feed_id, "waiting"):
+        reader = self._reader
+        if not reader.has_queued(store.feed_id, "refused") or reader.has_queued(store.feed_id, "waiting"):
             return False
-        before, self._checked_seq = self._checked_seq, self._reader.head(store.feed_id).seq
+        before, self._checked_seq = self._checked_seq, reader.head(store.feed_id).seq
         if not is_long:
             return self._has_skipped or before != self._checked_seq
-        removed = database.column(_REMOVED_SINCE, store.store_number, (before + 1) * CHANGES_PER_SEQ)
+        removed = reader.database.column(_REMOVED_SINCE, store.store_number, (before + 1) * CHANGES_PER_SEQ)
         if self._has_skipped or any(map(self._overrides, removed)):
             return True
         # the overrides of done rows would match most entries of a program that is writing
-        return not database.has(in_state, store.feed_id, "done") and self._may_hide_entries()
+        return not reader.has_queued(store.feed_id, "done") and self._may_hide_entries()
 
     def _may_hide_entries(self) -> bool:
         """Whether overrides hide a change in the entries since the last call. True also where these cannot be read, or

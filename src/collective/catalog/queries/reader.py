@@ -95,6 +95,10 @@ class Reader:
             id_.random,
         )
 
+    def has_queued(self, store_id: bytes | None, state: str) -> bool:
+        """Whether a DataStore's write queue has a change in this state: waiting, done or refused."""
+        return self.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1", store_id, state)
+
     def is_applied(self, id_: feed_pb2.OperationId) -> bool:
         """Whether an operation is in an entry that was applied."""
         return self.database.has("SELECT 1 FROM operations WHERE writer = ? AND random = ?", id_.writer, id_.random)

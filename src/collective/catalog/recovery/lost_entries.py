@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from collective.catalog.feeds.rollback_check import newest_kept_head
+from collective.catalog.feeds.rollback_check import lost_head
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.epochs import has_place
@@ -13,8 +13,7 @@ from collective.wire import feed_pb2
 
 def note_lost_entries(writer: FeedWriter, feed_id: bytes) -> None:
     """Compare a recovered feed with its kept head, before a new epoch replaces that. Inside a change."""
-    head, kept = writer.reader.head(feed_id), newest_kept_head(writer, feed_id)
-    if feed_id != writer.root_feed_id and kept and (kept.epoch_number, kept.seq) > (head.epoch_number, head.seq):
+    if (kept := lost_head(writer, feed_id)) and feed_id != writer.root_feed_id:
         key = f"lost_entry {feed_id.hex()} {kept.SerializeToString().hex()}"
         writer.database.execute("INSERT OR IGNORE INTO meta VALUES (?, ?)", key, int(writer.clock.wall()))
 

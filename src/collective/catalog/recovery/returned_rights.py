@@ -7,7 +7,7 @@ would lock out all others after every loss, so the owner is asked to look at the
 
 from __future__ import annotations
 
-from collective.catalog.feeds.rollback_check import newest_kept_head
+from collective.catalog.feeds.rollback_check import lost_head
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 
@@ -17,10 +17,8 @@ ENOUGH_MEMBERS = 2  # every change of rights goes to all members: that two lack 
 def note_returned_rights(writer: FeedWriter) -> None:
     """Before the member feed's next epoch opens, inside that change."""
     feed_id = writer.own_member_feed()
-    head, kept = writer.reader.head(feed_id), newest_kept_head(writer, feed_id)
-    is_behind = kept is not None and (kept.epoch_number, kept.seq) > (head.epoch_number, head.seq)
     is_unknown = writer.heads_kept.newest(feed_id) is None and len(writer.member_responses.answered) < ENOUGH_MEMBERS
-    if is_behind or is_unknown:
+    if lost_head(writer, feed_id) or is_unknown:
         writer.database.set_meta("rights_returned", int(writer.clock.wall()))
 
 

@@ -89,7 +89,7 @@ def waits_for(writer: FeedWriter, store_id: bytes) -> list[str]:
         found.append("its newest entries are still being read")
     if writer.database.has("SELECT 1 FROM abandoned WHERE feed_id = ? AND NOT replayed LIMIT 1", store_id):
         found.append("changes that came back from others are still being applied")
-    if writer.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = 'waiting' LIMIT 1", store_id):
+    if writer.reader.has_queued(store_id, "waiting"):
         found.append("changes made here are still to be committed")
     return found
 
