@@ -202,7 +202,7 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
     )
     new, gone = set(gained), set(lost)
     if standing is None or not standing[0]:  # the first by name begins anew
-        new |= set(writer.database.column("SELECT version_id FROM held WHERE feed_id = ?", key[0]))
+        new |= set(writer.database.column("SELECT version_id FROM held WHERE feed_id = ?", store_id))
         gone |= _broken(writer, store_id) - new
     else:
         new = {version for version in new if not _is_stated(writer, store_id, version)}

@@ -73,7 +73,7 @@ class FeedReceiver:
                     elif kind != "root" or not self._is_of_another_home(feed, entry):
                         return self._own_came(feed, entry, standing)
                     elif entry.header.epoch_number <= feed.head.epoch_number:
-                        self._set_aside(entry)
+                        keep_abandoned(self._database, entry)
                         return False
                 return self._take(feed, entry, kind, standing, own=own, at_once=at_once)
             except Fork:
@@ -104,7 +104,7 @@ class FeedReceiver:
                 return False
             case EntryAction.LEFT:
                 if own or kind == "root":  # of which the next epoch may go on from there
-                    self._set_aside(entry)
+                    keep_abandoned(self._database, entry)
                 return False
             case EntryAction.UNAPPLY:
                 assert feed is not None
@@ -181,7 +181,7 @@ class FeedReceiver:
         if standing is not None:
             raise Fork(f"another process signed entry {entry.header.seq} of feed {feed.feed_id.hex()[:12]}")
         if entry.header.epoch_number < feed.head.epoch_number:
-            self._set_aside(entry)
+            keep_abandoned(self._database, entry)
             return False
         self._writer.mark_unverified(feed.feed_id, FOREIGN)
         raise Conflict(
@@ -203,15 +203,11 @@ class FeedReceiver:
             if not self._writer.is_unverified(entry.header.feed_id):
                 self.receive(raw)
             elif self._standing_for(entry) != entry.hash:
-                self._set_aside(entry)
+                keep_abandoned(self._database, entry)
 
     def _standing_for(self, entry: ParsedEntry) -> bytes | None:
         """The hash of the entry that is here in the place which this one claims."""
         return entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
-
-    def _set_aside(self, entry: ParsedEntry) -> None:
-        with self._database.change():
-            keep_abandoned(self._database, entry)
 
     def _keep_fork(self, entry: ParsedEntry) -> None:
         """Keep an entry that contradicts the chain, and the one that is here, as evidence; the feed is taken no

@@ -86,11 +86,8 @@ def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = 
 def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, int]) -> None:
     """Keep how large files were (inode -> bytes) that a member overwrites who did not make them, for when their earlier
     contents are gone."""
-    if sizes:
-        database.execute_many(
-            "INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)",
-            [(store_id, inode, size) for inode, size in sizes.items()],
-        )
+    rows = [(store_id, inode, size) for inode, size in sizes.items()]
+    database.execute_many("INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)", rows)
 
 
 def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: object) -> list[tuple[Any, ...]]:

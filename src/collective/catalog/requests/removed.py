@@ -107,12 +107,13 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
     A folder whose name another folder has now is not missing itself: what it held and the other one does not is. Of the
     removed folders above the path `asked`, too, it is what they held.
     """
+    tree = writer.reader.tree
     folders: dict[int, bytes] = {}
     for parent, *row in _gone_rows(
         writer, store, "EXISTS (SELECT 1 FROM inodes p WHERE p.store = g.store AND p.number = g.parent)", "g.parent"
     ):
         if parent not in folders:
-            folders[parent] = _path_in(writer, store, parent) if parent != ROOT_NUMBER else b""
+            folders[parent] = tree.path_of(store, parent)[len(tree.shown_path(store)) :].strip(b"/")
         waiting = [(folders[parent], tuple(row))]
         while waiting:
             folder, item = waiting.pop()
@@ -142,11 +143,6 @@ def _gone_rows(
         MAX_LISTED,
         *more,
     )
-
-
-def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
-    """The path of a folder that is there, inside its DataStore."""
-    return writer.reader.tree.path_of(store, folder)[len(writer.reader.tree.shown_path(store)) :].strip(b"/")
 
 
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:

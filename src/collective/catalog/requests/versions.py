@@ -30,7 +30,8 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
         "SELECT replaced_change, change, size_bytes, mtime_ns, replaced_ns, actor, removed,"
         " CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode IN ({})"
     )
-    rows = writer.database.rows_in(query, store.store_number, ids=_inodes_at(writer, store, names, node))
+    inodes = _inodes_at(writer, store, names, node)
+    rows = writer.database.rows_in(query, store.store_number, ids=inodes)
     found += [
         control_pb2.FileVersion(
             seq=change,
@@ -45,7 +46,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
         if was_file(content)
     ]
     if not found:
-        for inode in _inodes_at(writer, store, names, node):
+        for inode in inodes:
             check_removal_sent(writer, store, inode, path, owner)
         shown = shown_path(path, owner)
         raise NotFound(

@@ -20,7 +20,7 @@ is while the snapshot of a DataStore is missing here, and for an adopted version
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Set
+from collections.abc import Container, Generator, Iterator, Set
 from dataclasses import dataclass, field
 from itertools import dropwhile
 from typing import Any, Protocol
@@ -106,8 +106,7 @@ def find_unneeded(
     Raises: NotFound (a page of what this home holds of an own DataStore is missing), Corrupt (it is no list).
     """
     found.newest = newest_contents(writer)
-    released: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]] = []
-    yield from _find_released(writer, released)
+    released = yield from _find_released(writer)
     pages = {name for _, layout in released for name in (*layout.pages, *layout.key_pages)}
     search = _Search(writer, chunks, pages, set(bases))
     search.taken_back()
@@ -137,16 +136,18 @@ def may_be_garbage(writer: FeedWriter, found: Garbage, bases: Set[bytes]) -> boo
     return is_released or (bool(bases) and any(version_id in bases for _, version_id in found.surplus))
 
 
-def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]]) -> Iterator[None]:
+def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Version, feed_pb2.Layout]]]:
     """Released versions whose lists are still here: something of them may be on a node."""
+    found = []
     for rows in _portions(writer, "released"):
         for store_id, version_id, raw, *_ in rows:
             layout = feed_pb2.Layout.FromString(raw)
             if any(writer.reader.page(name) is not None for name in layout.pages[:1]):
                 found.append(((store_id, version_id), layout))
         if len(found) >= RELEASED_PER_ROUND:
-            return
+            break
         yield
+    return found
 
 
 def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:

@@ -113,7 +113,7 @@ def keep_abandoned(database: Database, entry: ParsedEntry) -> None:
     have been returned before the file."""
     header = entry.header
     values = header.feed_id, header.epoch_number, header.epoch_id, header.seq, entry.hash, entry.raw
-    is_new = database.execute("INSERT OR IGNORE INTO abandoned VALUES (?, ?, ?, ?, ?, ?, 0, 0)", *values)
-    if is_new:
-        statement = "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed"
-        database.execute(statement, header.feed_id, header.epoch_number, header.seq)
+    later = "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed"
+    with database.change():
+        if database.execute("INSERT OR IGNORE INTO abandoned VALUES (?, ?, ?, ?, ?, ?, 0, 0)", *values):
+            database.execute(later, header.feed_id, header.epoch_number, header.seq)
