@@ -20,7 +20,7 @@ from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.followers import followers_ahead
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.grant_paths import check_nothing_opens
+from collective.catalog.grant_paths import check_no_rights_leak
 from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired
@@ -50,12 +50,12 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     count in an own DataStore below the path), Misconfigured (not all of it is here yet).
     """
     with writer.database.change():
-        new = _begun(writer, old) or _begin(writer, old, path, now)
+        new = _resumable_adoption(writer, old) or _begin(writer, old, path, now)
     copied = None
     while (feed := writer.reader.feed(old.feed_id)) != copied:  # a late entry may move a file into a copied folder
         for _ in chain([None], TreeCopier(writer, old, new).all()):
             yield
-            check_undisturbed(writer, old, new)
+            check_not_replaced(writer, old, new)
         copied = feed
     with writer.database.change():
         old = writer.reader.store(old.feed_id)  # a late entry may have renamed it, and moved its grants
@@ -66,7 +66,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         want_pages(writer)  # an owner without room needs them to forward what others hold
 
 
-def check_undisturbed(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
+def check_not_replaced(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
     """After each pause of an adoption. A tree that was replaced is emptied, and would pass for copied.
 
     Raises: Conflict.
@@ -128,7 +128,7 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
                 yield
 
 
-def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
+def _resumable_adoption(writer: FeedWriter, old: DataStore) -> DataStore | None:
     """This home's DataStore that an adoption before began. Raises: Conflict."""
     for store in adoptions_of(writer, old):
         shown = path_text(store.path_before)
@@ -157,7 +157,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
         )
     check_free(writer, path, may_move=True)
     whole = [one for one in _lasting_grants(writer, old, now) if len(one.path) <= len(old.path)]
-    check_nothing_opens(writer, whole, path, old.feed_id)  # before anything is copied
+    check_no_rights_leak(writer, whole, path, old.feed_id)  # before anything is copied
     definition = definition_of(writer, old.feed_id)
     definition.path, definition.adopts, definition.adopted_whole = path, old.feed_id, False
     definition.first_late_seq = writer.reader.head(old.feed_id).seq + 1
@@ -267,9 +267,9 @@ class TreeCopier:
 
     def _free_name(self, folder: int, name: bytes, number: int) -> bytes | None:
         """The name, or a conflict name if it is taken; None if the inode has it already."""
-        standing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
-        while (other := self.writer.database.value(standing, self._tree(), folder, name)) not in (None, number):
-            name = self._beside(name, number, other)
+        existing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
+        while (other := self.writer.database.value(existing, self._tree(), folder, name)) not in (None, number):
+            name = self._conflict_name(name, number, other)
         return name if other is None else None
 
     def _restore(self, folder: int) -> None:
@@ -304,7 +304,7 @@ class TreeCopier:
         )
         if stored is not None:
             create.content.CopyFrom(feed_pb2.Content.FromString(stored))
-            self._lay_out(create.content.version_id)
+            self._copy_layout(create.content.version_id)
         self._add(creator, actor, ctime_ns, create=create)
         self._bring_xattrs(number, new_number, creator, ctime_ns)
 
@@ -315,13 +315,13 @@ class TreeCopier:
             xattr = feed_pb2.SetXattr(inode=new_number, name=key, value=value)
             self._add(creator, "", ctime_ns, set_xattr=xattr)
 
-    def _beside(self, name: bytes, number: int, other: int) -> bytes:
+    def _conflict_name(self, name: bytes, number: int, other: int) -> bytes:
         """The name of an inode whose own name another has taken meanwhile; the same when an adoption is resumed."""
         query = "SELECT ctime_ns FROM inodes WHERE store = ? AND number = ?"
         ctime_ns = self.writer.database.value(query, self.old.store_number, number)
         return conflict_name(name, self.old.owner, ctime_ns, other.to_bytes(8, "little"), digits=10)
 
-    def _lay_out(self, version_id: bytes) -> None:
+    def _copy_layout(self, version_id: bytes) -> None:
         """The version as it is, held by those who hold it."""
         reader, own = self.writer.reader, self.writer.own_domain
         if not version_id or version_id in self.layouts or reader.has_version(self.new.feed_id, version_id):

@@ -13,7 +13,7 @@ from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, stor
 from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import (
-    check_nothing_opens,
+    check_no_rights_leak,
     grants_following,
     live_datastores,
     withdraw_orphaned_grants,
@@ -36,7 +36,7 @@ KEY_BYTES = 32
 DEFAULT_REPLICAS = {feed_pb2.MEDIA: 2, feed_pb2.HYBRID: 2, feed_pb2.BACKUP: 3}
 ID_SALT_BYTES = 32
 FULL_SHARE = 0.95  # of what a member offers: hosts of new copies are looked for elsewhere before nothing fits
-HOSTS_AT_LEAST = 2  # with room for copies or not, so that names survive like bytes
+MIN_HOSTS = 2  # with room for copies or not, so that names survive like bytes
 MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 
 
@@ -142,14 +142,14 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         if MADE_AT not in definition.metadata:
             definition.metadata[MADE_AT] = path_text(path)
         moved = replace(store, path=new_path)
-        _check_no_invite_opens(writer, store, new_path)
+        _check_no_invite_leaks(writer, store, new_path)
         withdraw_orphaned_grants(writer)  # what lies at the new path
         writer.publish(*grants_following(writer, store, moved), definition)
         withdraw_orphaned_grants(writer, were_moved=True)  # what was above this one alone
         return writer.reader.store(store.feed_id)
 
 
-def _check_no_invite_opens(writer: FeedWriter, store: DataStore, new_path: bytes) -> None:
+def _check_no_invite_leaks(writer: FeedWriter, store: DataStore, new_path: bytes) -> None:
     """An invite's grants are written where their DataStore stands by then. Raises: Conflict."""
     below = [one.path for one in live_datastores(writer) if path_covers(new_path, one.path)]
     opened = [path for path in below if not path_covers(store.path_before, path)]
@@ -172,23 +172,23 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
             f"{path_text(path)} is in use: this home would from then on show {places}",
             "to have both, add --yes; at other homes nothing moves",
         )
-    standing = None
+    existing = None
     with suppress(Refused):  # hiding a path that this home cannot read does no harm
-        standing, above = writer.reader.tree.find(path), path
-        while standing is None and (above := above.rpartition(b"/")[0]):
+        existing, above = writer.reader.tree.find(path), path
+        while existing is None and (above := above.rpartition(b"/")[0]):
             if (node := writer.reader.tree.find(above)) is not None and not node.is_directory:
                 raise Conflict(f"{path_text(above)} is a file", "choose another path")
-    if standing is None or standing.store_id is None or (moved and standing.number == ROOT_NUMBER):
+    if existing is None or existing.store_id is None or (moved and existing.number == ROOT_NUMBER):
         return
-    store = writer.reader.store(standing.store_id)
-    if standing.number == ROOT_NUMBER:
+    store = writer.reader.store(existing.store_id)
+    if existing.number == ROOT_NUMBER:
         raise Conflict(f"{path_text(path)} is a DataStore of {member_identity(store.owner)}", "choose another path")
     hint = "choose another path"
     if store.owner == writer.own_domain:
         hint = "move it away first"
-        if standing.is_directory:
+        if existing.is_directory:
             hint = f"move it away, or make it one: collective datastore create {quote(path_text(path))} --from-folder"
-    what = "a folder" if standing.is_directory else "a file"
+    what = "a folder" if existing.is_directory else "a file"
     raise Conflict(f"{path_text(path)} is {what} of {path_text(writer.reader.tree.shown_path(store))} already", hint)
 
 
@@ -217,16 +217,16 @@ def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
 def _best_hosts(writer: FeedWriter, feed_id: bytes, replicas: int, left_out: set[str]) -> set[str]:
     others = [member for member in writer.reader.active_members().values() if member.domain not in left_out]
     wanted = len(writer.choose_hosts(feed_id, replicas, [member.domain for member in others]))
-    use = {member.domain: _use_as_host(writer, member) for member in others}
+    use = {member.domain: _host_score(writer, member) for member in others}
     hosts: list[str] = []
     for best in sorted(set(use.values()), reverse=True):
         alike = [domain for domain, found in use.items() if found == best]
-        most = min(wanted, max(HOSTS_AT_LEAST, replicas)) if hosts else wanted
+        most = min(wanted, max(MIN_HOSTS, replicas)) if hosts else wanted
         hosts += writer.choose_hosts(feed_id, replicas, alike)[: max(0, most - len(hosts))]
     return set(hosts)
 
 
-def _use_as_host(writer: FeedWriter, member: Member) -> int:
+def _host_score(writer: FeedWriter, member: Member) -> int:
     """3: has room for copies; 2: is full; 1: has no storage for others; 0: has never connected."""
     if member.record is None:
         return 0
@@ -308,7 +308,7 @@ def grant(
 def grant_again(writer: FeedWriter, given: Iterable[feed_pb2.Grant], source: bytes, store: DataStore) -> None:
     """Give a new DataStore the rights of the DataStore or folder at `source`, whose files it took.
 
-    `given`: the grants at, above and below that path, as `Reader.grants` shows them. Raises: as `check_nothing_opens`.
+    `given`: the grants at, above and below that path, as `Reader.grants` shows them. Raises: as `check_no_rights_leak`.
     """
     key = writer.reader.current_key(store)
     grants = [
@@ -325,7 +325,7 @@ def grant_again(writer: FeedWriter, given: Iterable[feed_pb2.Grant], source: byt
         for one in given
         for folder in [one.path[len(source) + 1 :]]
     ]
-    check_nothing_opens(writer, grants, store.path, store.feed_id)
+    check_no_rights_leak(writer, grants, store.path, store.feed_id)
     if grants:
         writer.publish(*grants)
 

@@ -30,14 +30,14 @@ def live_datastores(writer: FeedWriter) -> list[DataStore]:
 def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> list[GrantChange]:
     """What to publish when `store` becomes `moved`: the same rights at the new path.
 
-    Raises: as `check_nothing_opens`.
+    Raises: as `check_no_rights_leak`.
     """
     others = [one for one in live_datastores(writer) if one.feed_id != store.feed_id]
     changes: list[GrantChange] = []
     following = []
-    standing = writer.reader.grants_of(writer.own_domain)
-    above = [_terms(one) for one in standing if one.path != moved.path and path_covers(one.path, moved.path)]
-    for grant in standing:
+    existing = writer.reader.grants_of(writer.own_domain)
+    above = [_terms(one) for one in existing if one.path != moved.path and path_covers(one.path, moved.path)]
+    for grant in existing:
         if not counts_in(grant, store.path, store.feed_id):
             continue
         if store.is_deleted and grant.path == store.path and _terms(grant) in above:
@@ -47,7 +47,7 @@ def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> 
             following.append(_copy_for(grant, moved, grant.id))  # a withdrawal that returns after a loss finds it
         elif not path_covers(grant.path, moved.path):
             following.append(_copy_for(grant, moved))
-    check_nothing_opens(writer, following, moved.path, store.feed_id)
+    check_no_rights_leak(writer, following, moved.path, store.feed_id)
     return [*changes, *following]
 
 
@@ -77,17 +77,17 @@ def withdraw_orphaned_grants(writer: FeedWriter, *, were_moved: bool = False) ->
     return bool(changes)
 
 
-def check_nothing_opens(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], path: bytes, store_id: bytes) -> None:
+def check_no_rights_leak(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], path: bytes, store_id: bytes) -> None:
     """Grants that come to `path` with a DataStore count in all others below it.
 
     Raises: Conflict where that gives anybody more than before.
     """
     below = [one for one in live_datastores(writer) if one.feed_id != store_id and path_covers(path, one.path)]
-    standing = writer.reader.grants_of(writer.own_domain)
+    existing = writer.reader.grants_of(writer.own_domain)
     for grant, store in product(arriving, below):
         held = {
             right
-            for one in standing
+            for one in existing
             if one.subject == grant.subject
             and one.valid_until_milliseconds in (0, grant.valid_until_milliseconds)
             and not one.sealed_sub_path

@@ -156,7 +156,7 @@ def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float], away: Se
             continue  # an adopter finds the copies of versions that are unknown here only by the earlier statements
         if is_own or writer.own_domain in store.hosts:
             with writer.database.change():
-                gained, lost = _unpublished(writer, store_id) if epoch != compared else ([], [])
+                gained, lost = _statement_differences(writer, store_id) if epoch != compared else ([], [])
                 if gained or lost or not is_own:
                     stated = _state(writer, store_id, gained=gained, lost=lost) or stated
             stated_at[store_id] = now
@@ -173,7 +173,7 @@ def _statement_interval(writer: FeedWriter, store: DataStore, away: Set[str]) ->
     return 0.0 if store.strategy == feed_pb2.BACKUP else STATEMENT_SECONDS
 
 
-def _unpublished(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:
+def _statement_differences(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:
     """(held here and not stated, stated and not held here): after the own feed went back to an earlier entry."""
     gained = writer.database.column(
         "SELECT h.version_id FROM held h LEFT JOIN stated_copies s ON s.feed_id = h.feed_id AND s.domain = ?"
@@ -197,17 +197,17 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
     if not head.seq:
         raise NotFound("that DataStore's feed has not arrived here yet")
     key = (store_id, writer.own_domain)
-    standing = writer.database.row(
+    existing = writer.database.row(
         "SELECT by_name, epoch_number, followed_seq FROM holdings WHERE feed_id = ? AND domain = ?", *key
     )
     new, gone = set(gained), set(lost)
-    if standing is None or not standing[0]:  # the first by name begins anew
+    if existing is None or not existing[0]:  # the first by name begins anew
         new |= set(writer.database.column("SELECT version_id FROM held WHERE feed_id = ?", store_id))
-        gone |= _broken(writer, store_id) - new
+        gone |= _written_and_lost(writer, store_id) - new
     else:
         new = {version for version in new if not _is_stated(writer, store_id, version)}
         gone = {version for version in gone if _is_stated(writer, store_id, version)}
-        if not new and not gone and standing[1:] == (head.epoch_number, head.seq):
+        if not new and not gone and existing[1:] == (head.epoch_number, head.seq):
             return False
     names = [*((version, True) for version in sorted(new)), *((version, False) for version in sorted(gone))]
     for start in range(0, len(names) or 1, NAMES_PER_STATEMENT):
@@ -219,7 +219,7 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
             lost_versions=[version for version, is_here in part if not is_here],
             followed_seq=head.seq,
         )
-        _add_unnamed(writer, holding, head, new, gone)
+        _add_legacy_form(writer, holding, head, new, gone)
         writer.publish(holding)
     return True
 
@@ -233,19 +233,19 @@ def _is_stated(writer: FeedWriter, store_id: bytes, version: bytes) -> bool:
     return bool(writer.database.value(query, writer.own_domain, store_id, version))
 
 
-def _broken(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
+def _written_and_lost(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
     """Versions that this home wrote, is to hold, and stated as lost; `limit`: as many as that at most."""
     query = f"SELECT l.version_id FROM {_STATED_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
     return set(writer.database.column(query, writer.own_domain, store_id, limit))
 
 
-def _all_read_names(writer: FeedWriter) -> bool:
+def _none_needs_legacy_form(writer: FeedWriter) -> bool:
     """Whether no member depends on the form without names."""
     naming = {writer.own_domain, *writer.database.column("SELECT domain FROM holdings WHERE by_name")}
     return all(one.is_current or one.domain in naming for one in writer.reader.active_members().values())
 
 
-def _add_unnamed(
+def _add_legacy_form(
     writer: FeedWriter, holding: feed_pb2.Holding, head: feed_pb2.Position, new: Set[bytes], gone: Set[bytes]
 ) -> None:
     """The statement in the form for readers that know no names: all that is placed here up to a head, with exceptions.
@@ -253,11 +253,11 @@ def _add_unnamed(
     With more exceptions than fit, the head is the last one before them: true, and it grows as they arrive. What this
     home wrote counts whatever the head; of it the first broken versions are exceptions.
     """
-    broken = sorted((_broken(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
+    broken = sorted((_written_and_lost(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
     key = writer.own_domain, holding.feed_id
     query = "SELECT seq FROM missing_copies WHERE domain = ? AND feed_id = ? ORDER BY seq LIMIT 1 OFFSET ?"
     limit = writer.database.value(query, *key, MISSING_SEARCHED + len(new))
-    if limit is None or not _all_read_names(writer):
+    if limit is None or not _none_needs_legacy_form(writer):
         limit = head.seq + 1
     rows = writer.database.rows(
         "SELECT m.version_id, m.seq FROM missing_copies m JOIN versions v USING (feed_id, version_id)"

@@ -13,7 +13,7 @@ from collective.catalog.adopted_datastores import (
     NAMES_AT_ONCE,
     TreeCopier,
     adoptions_of,
-    check_undisturbed,
+    check_not_replaced,
     keep_old_keys,
 )
 from collective.catalog.commit.inode_numbers import take_some
@@ -64,13 +64,13 @@ def adopt_late_files(writer: FeedWriter, old: DataStore, new: DataStore) -> Iter
     assert feed is not None
     keep_old_keys(writer, old, new)
     values = old.store_number, new.first_late_seq * CHANGES_PER_SEQ, new.feed_id, new.store_number
-    check_undisturbed(writer, old, new)
+    check_not_replaced(writer, old, new)
     for rows in writer.database.batches(_LATE_FILES, *values, after=(0,), size=NAMES_AT_ONCE):
         with writer.database.change():
             if files := [number for number, raw in rows if not _was_dropped(writer, new, number, raw)]:
                 _LateCopier(writer, old, new).copy(files)
         yield
-        check_undisturbed(writer, old, new)
+        check_not_replaced(writer, old, new)
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.first_late_seq = feed.opened_seq + 1
@@ -108,13 +108,13 @@ class _LateCopier(TreeCopier):
 
     def _copy(self, number: int, folder: int, name: bytes) -> None:
         database, tree = self.writer.database, self._tree()
-        standing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
+        existing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
         pair = "SELECT 1 FROM inodes o, inodes n WHERE (o.store, o.number, n.store, n.number) = (?, ?, ?, ?)"
-        while (other := database.value(standing, tree, folder, name)) is not None:
+        while (other := database.value(existing, tree, folder, name)) is not None:
             if database.has(f"{pair} AND {_ALIKE}", self.old.store_number, number, tree, other):
                 self.numbers[number] = other
                 return
-            name = self._beside(name, number, other)
+            name = self._conflict_name(name, number, other)
         (self.numbers[number],) = take_some(self.writer, self.new.feed_id, 1)
         self._create(folder, name, number, self.numbers[number])
 

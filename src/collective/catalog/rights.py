@@ -47,12 +47,12 @@ class Revocation:
         """The grants with the rights that are taken, and what to publish. Raises: NotFound (nothing like that was
         granted), Refused (another grant gives the same right: it is named)."""
         pattern = str(parse_pattern(self.subject))
-        standing = reader.grants_of(self.owner)
+        existing = reader.grants_of(self.owner)
         stores = [store for store in reader.datastores() if store.owner == self.owner]
         paths_before = {store.path: store.path_before for store in stores if store.is_deleted}
         theirs = [
             (paths_before.get(grant.path) or _shown_path(reader, grant), grant)
-            for grant in standing
+            for grant in existing
             if grant.subject == pattern
             and (not self.giver or (grant.granted_by and parse_address(grant.granted_by).domain == self.giver))
         ]
@@ -81,8 +81,8 @@ class Revocation:
             )
         if is_checked:
             gone = {grant.id for grant in withdrawn}
-            left = [one for one in (*standing, *changes) if isinstance(one, feed_pb2.Grant) and one.id not in gone]
-            _check_really_lost(reader, stores, left, withdrawn, asked, now)
+            left = [one for one in (*existing, *changes) if isinstance(one, feed_pb2.Grant) and one.id not in gone]
+            _check_no_other_grant(reader, stores, left, withdrawn, asked, now)
         return withdrawn, changes
 
 
@@ -102,7 +102,7 @@ def _with_rights(grant: feed_pb2.Grant, id_: bytes, rights: Container[int]) -> f
     return copy
 
 
-def _check_really_lost(
+def _check_no_other_grant(
     reader: Reader,
     stores: Sequence[DataStore],
     left: Sequence[feed_pb2.Grant],

@@ -59,11 +59,11 @@ def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]
 class ConflictResolver:
     """Finds another place for changes of one writer that do not fit. Used within one transaction."""
 
-    def __init__(self, feeds: FeedWriter, view: CommitView, writer: str, now: float) -> None:
-        self._feeds = feeds
-        self._view = view
+    def __init__(self, writer: FeedWriter, view: CommitView, domain: str, now: float) -> None:
         self._writer = writer
-        self._whose = view.store.feed_id, writer  # the first columns of what is stored
+        self._view = view
+        self._domain = domain
+        self._row_key = view.store.feed_id, domain  # the first columns of each stored row
         self._now_ms = int(now * 1000)
 
     # ------------------------------------------------------------ redirects
@@ -118,23 +118,23 @@ class ConflictResolver:
         return True
 
     def _name_redirect(self, parent: int, name: bytes, inode: int) -> tuple[int, bytes] | None:
-        place = self._feeds.database.row(
+        place = self._writer.database.row(
             "SELECT to_parent, to_name FROM name_detours WHERE feed_id = ? AND writer = ? AND parent = ? AND name = ?"
             " AND inode = ?",
-            *self._whose,
+            *self._row_key,
             parent,
             name,
             inode,
         )
-        standing = self._view.child(*place) if place is not None else None
-        return place if standing is not None and standing.number == inode and place != (parent, name) else None
+        existing = self._view.child(*place) if place is not None else None
+        return place if existing is not None and existing.number == inode and place != (parent, name) else None
 
     def _inode_redirect(self, inode: int, content: bytes) -> int | None:
         """The conflict file that stands for an inode: of this content, or in place of an inode that is gone."""
-        rows = self._feeds.database.rows(
+        rows = self._writer.database.rows(
             "SELECT to_inode FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content IN (?, ?)"
             " ORDER BY length(content) DESC",
-            *self._whose,
+            *self._row_key,
             inode,
             content,
             b"",
@@ -142,7 +142,7 @@ class ConflictResolver:
         return next((number for (number,) in rows if self._view.node(number) is not None), None)
 
     def _add_inode_redirect(self, inode: int, content: bytes, to: int, *, forget: bytes = b"") -> None:
-        database, key = self._feeds.database, (*self._whose, inode)
+        database, key = self._writer.database, (*self._row_key, inode)
         if forget:
             statement = "DELETE FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content = ?"
             database.execute(statement, *key, forget)
@@ -150,8 +150,8 @@ class ConflictResolver:
         database.execute(statement, *key, content, to, self._now_ms)
 
     def _add_name_redirect(self, parent: int, name: bytes, inode: int, to: tuple[int, bytes]) -> None:
-        row = (*self._whose, parent, name, inode, *to, self._now_ms)
-        self._feeds.database.execute("INSERT OR REPLACE INTO name_detours VALUES (?, ?, ?, ?, ?, ?, ?, ?)", *row)
+        row = (*self._row_key, parent, name, inode, *to, self._now_ms)
+        self._writer.database.execute("INSERT OR REPLACE INTO name_detours VALUES (?, ?, ?, ?, ?, ?, ?, ?)", *row)
 
     # ------------------------------------------------------------ the report
 
@@ -159,22 +159,22 @@ class ConflictResolver:
         """Remember where a change was kept, for the report and for a writer that sends it again."""
         columns = "at_ms, feed_id, writer, random, wanted, kept, name, reason"
         path = self._view.path(kept.parent, kept.name)
-        row = self._now_ms, *self._whose, id_.random, kept.wanted, path, kept.name, kept.reason
-        self._feeds.database.execute(f"INSERT OR REPLACE INTO conflicts ({columns}) VALUES ({'?, ' * 7}?)", *row)
+        row = self._now_ms, *self._row_key, id_.random, kept.wanted, path, kept.name, kept.reason
+        self._writer.database.execute(f"INSERT OR REPLACE INTO conflicts ({columns}) VALUES ({'?, ' * 7}?)", *row)
 
     def recorded(self, id_: feed_pb2.OperationId) -> tuple[bytes, str] | None:
         """The other name that a committed change got, and why."""
         query = "SELECT name, reason FROM conflicts WHERE writer = ? AND random = ?"
-        return self._feeds.database.row(query, id_.writer, id_.random)
+        return self._writer.database.row(query, id_.writer, id_.random)
 
     def forget_old(self) -> None:
         """Delete old reports and redirects. A writer that returns after so long gets one more conflict file, and loses
         nothing."""
         oldest = "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?"
-        self._feeds.database.execute(oldest, MAX_CONFLICTS)
+        self._writer.database.execute(oldest, MAX_CONFLICTS)
         before_ms = self._now_ms - REDIRECT_SECONDS * 1000
         for table in ("name_detours", "inode_detours"):
-            self._feeds.database.execute(f"DELETE FROM {table} WHERE at_ms < ?", before_ms)
+            self._writer.database.execute(f"DELETE FROM {table} WHERE at_ms < ?", before_ms)
 
     # ------------------------------------------------------------ other places
 
@@ -222,7 +222,7 @@ class ConflictResolver:
         parent = self._view.nearest_folder(place[0])
         if parent is None:
             return None
-        (number,) = take_some(self._feeds, self._view.store.feed_id, 1)
+        (number,) = take_some(self._writer, self._view.store.feed_id, 1)
         name = self._free_name(parent, place[1], operation)
         change = operation.set_content
         self._add_inode_redirect(change.inode, token, number)
@@ -237,7 +237,7 @@ class ConflictResolver:
     def _free_name(self, parent: int, name: bytes, operation: feed_pb2.TreeOperation) -> bytes:
         time_ns = operation.time_nanoseconds or self._now_ms * 1_000_000
         for digits in (4, 8, 16, 32):
-            found = conflict_name(name, self._writer, time_ns, operation.id.random, digits)
+            found = conflict_name(name, self._domain, time_ns, operation.id.random, digits)
             if self._view.child(parent, found) is None:
                 break
         return found

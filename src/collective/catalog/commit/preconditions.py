@@ -253,7 +253,7 @@ def _parent(view: CommitView, parent: int) -> Obstacle | None:
     return None
 
 
-def _standing(view: CommitView, parent: int, name: bytes, inode: int) -> Obstacle | None:
+def _source(view: CommitView, parent: int, name: bytes, inode: int) -> Obstacle | None:
     node = view.child(parent, name)
     if node is None:
         return Obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
@@ -261,40 +261,40 @@ def _standing(view: CommitView, parent: int, name: bytes, inode: int) -> Obstacl
 
 
 def _unlink(view: CommitView, change: feed_pb2.Unlink) -> Obstacle | None:
-    found = _standing(view, change.parent, change.name, change.inode)
+    found = _source(view, change.parent, change.name, change.inode)
     if found is None and view.existing(change.inode).is_directory and not view.is_empty(change.inode):
         return Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
     return found
 
 
 def _rename(view: CommitView, change: feed_pb2.Rename) -> Obstacle | None:
-    found = _standing(view, change.from_parent, change.from_name, change.inode) or _parent(view, change.to_parent)
+    found = _source(view, change.from_parent, change.from_name, change.inode) or _parent(view, change.to_parent)
     if found is not None:
         return found
     if (change.from_parent, change.from_name) == (change.to_parent, change.to_name):
         return None
-    moved, standing = view.existing(change.inode), view.child(change.to_parent, change.to_name)
+    moved, existing = view.existing(change.inode), view.child(change.to_parent, change.to_name)
     if moved.is_directory and change.inode in view.ancestors(change.to_parent):
         return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     if change.flags & RENAME_EXCHANGE:
-        return _exchange(view, change, standing)
-    if standing is None or standing.number == moved.number:
+        return _exchange(view, change, existing)
+    if existing is None or existing.number == moved.number:
         return None
-    if change.flags & RENAME_NO_REPLACE or standing.number != change.replaced_inode:
+    if change.flags & RENAME_NO_REPLACE or existing.number != change.replaced_inode:
         return Obstacle(Violation.NAME_TAKEN, errno.EEXIST)
-    if standing.is_directory != moved.is_directory:
-        return Obstacle(Violation.NAME_TAKEN, errno.EISDIR if standing.is_directory else errno.ENOTDIR)
-    if standing.is_directory and not view.is_empty(standing.number):
+    if existing.is_directory != moved.is_directory:
+        return Obstacle(Violation.NAME_TAKEN, errno.EISDIR if existing.is_directory else errno.ENOTDIR)
+    if existing.is_directory and not view.is_empty(existing.number):
         return Obstacle(Violation.NAME_TAKEN, errno.ENOTEMPTY, "the folder it should replace is not empty")
     return None
 
 
-def _exchange(view: CommitView, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
-    if standing is None:
+def _exchange(view: CommitView, change: feed_pb2.Rename, existing: InodeRow | None) -> Obstacle | None:
+    if existing is None:
         return Obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
-    if change.replaced_inode not in (0, standing.number):
+    if change.replaced_inode not in (0, existing.number):
         return Obstacle(Violation.STALE, errno.ESTALE)
-    if standing.is_directory and standing.number in view.ancestors(change.from_parent):
+    if existing.is_directory and existing.number in view.ancestors(change.from_parent):
         return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     return None
 

@@ -129,10 +129,10 @@ class AppendOnly:
         match operation.WhichOneof("change"):
             case "unlink":
                 change = operation.unlink
-                return self._may_go(self._view.existing(change.inode), (change.parent, change.name))
+                return self._may_remove(self._view.existing(change.inode), (change.parent, change.name))
             case "link":
                 link = operation.link
-                return self._may_enter(self._view.existing(link.inode), None, (link.parent, link.name))
+                return self._may_get_name(self._view.existing(link.inode), None, (link.parent, link.name))
             case "rename":
                 return self._allows_rename(operation.rename)
             case "set_content":
@@ -159,23 +159,23 @@ class AppendOnly:
         moved = self._view.existing(change.inode)
         old, new = (change.from_parent, change.from_name), (change.to_parent, change.to_name)
         if old == new:  # asks whether it may be replaced: `Planner.begin_replacing`
-            return self._may_go(moved, old)
-        standing = self._view.child(*new)
-        if standing is not None and standing.number != moved.number:
+            return self._may_remove(moved, old)
+        existing = self._view.child(*new)
+        if existing is not None and existing.number != moved.number:
             if change.flags & RENAME_EXCHANGE:
-                if not (self._may_move(standing, new) and self._may_enter(standing, new, old)):
+                if not (self._may_move(existing, new) and self._may_get_name(existing, new, old)):
                     return False
-            elif not self._may_go(standing, new):
+            elif not self._may_remove(existing, new):
                 return False
-        return self._may_move(moved, old) and self._may_enter(moved, old, new)
+        return self._may_move(moved, old) and self._may_get_name(moved, old, new)
 
-    def _may_go(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
+    def _may_remove(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         """Whether a name may be taken away: not the last one of a file that is kept."""
         if not self._is_kept(node):
             return True
         return (node.link_count > 1 and self._is_young(node)) or self._is_housekeeping(node, place)
 
-    def _may_enter(self, node: InodeRow, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
+    def _may_get_name(self, node: InodeRow, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
         """Whether a file, or those in a folder, may get a name under which they could be removed: not when they are
         kept and did not have such a one."""
         if node.is_directory:

@@ -391,14 +391,14 @@ def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connect
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES}")
         connection.execute("PRAGMA foreign_keys = ON")
-        _store_log(connection)
+        _checkpoint(connection)
         migrate(connection, path, observer)
     except (sqlite3.Error, OSError) as error:
         raise database_error(error, path) from error
     return connection
 
 
-def _store_log(connection: sqlite3.Connection) -> None:
+def _checkpoint(connection: sqlite3.Connection) -> None:
     """Have SQLite copy the log into the database and begin it anew, so that all that shows is on the disk: an earlier
     process may have ended over a failed sync. Without room it goes on. Raises: sqlite3.Error when a sync fails."""
     try:
@@ -485,7 +485,7 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
             return disk_error(OSError(errno.ENOSPC, ""), what)
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
             # Not Corrupt, which blames the entry or change at hand. SQLite also says this of a read that met EIO.
-            if (refusal := _refusal_of_disk(path)) is not None and refusal.errno == errno.EIO:
+            if (refusal := _probe_disk(path)) is not None and refusal.errno == errno.EIO:
                 return disk_error(refusal, what)
             mend = "a failed read looks the same: see `dmesg`; if the disk is sound, restore it: friends have the feeds"
             return Misconfigured(f"the database {path} is broken: {error}", mend)
@@ -500,7 +500,7 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
                 "keep the home on a plain disk, or mount its mergerfs pool with `-o cache.files=partial`",
             )
         case sqlite3.SQLITE_IOERR | sqlite3.SQLITE_READONLY | sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM:
-            refusal = _refusal_of_disk(path)
+            refusal = _probe_disk(path)
             if refusal is None and code in (sqlite3.SQLITE_IOERR_READ, *FAILED_SYNCS):
                 refusal = OSError(errno.EIO, "")
             return disk_error(refusal, what) if refusal is not None else Misconfigured(message, "look at `dmesg`")
@@ -512,7 +512,7 @@ def _code(error: sqlite3.Error) -> int:
     return getattr(error, "sqlite_errorcode", 0)
 
 
-def _refusal_of_disk(path: Path) -> OSError | None:
+def _probe_disk(path: Path) -> OSError | None:
     """What the disk says to a small file beside the database, and to who asks whether the database may be written."""
     probe = path.with_name(f"{path.name}.probe-{secrets.token_hex(4)}")
     try:

@@ -33,7 +33,7 @@ class EntryAction(Enum):
     KNOWN = "it is here"
     NEXT = "it follows the head"
     LEFT = "it is of an epoch that this chain left or never had"
-    UNAPPLY = "it opens an epoch based before the head"
+    ROLL_BACK = "it opens an epoch based before the head"
 
 
 class FeedState(NamedTuple):
@@ -85,15 +85,15 @@ def position_in(raw: bytes) -> feed_pb2.Position:
 
 
 def judge(
-    head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart | None, standing: bytes | None
+    head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart | None, existing: bytes | None
 ) -> EntryAction:
-    """What a verified entry is to the chain. `standing`: the hash of the entry here with its epoch id and seq, if any.
+    """What a verified entry is to the chain. `existing`: the hash of the entry here with its epoch id and seq, if any.
 
     Raises: Gap, Fork, Corrupt.
     """
     header = entry.header
-    if standing is not None:
-        if standing == entry.hash:
+    if existing is not None:
+        if existing == entry.hash:
             return EntryAction.KNOWN
         raise Fork(f"two different entries {header.seq} of feed {header.feed_id.hex()[:12]} are signed")
     if header.epoch_number < head.epoch_number:
@@ -105,7 +105,7 @@ def judge(
             return EntryAction.KNOWN  # dropped after a snapshot: what stood there was checked when it came
     elif epoch_start is not None and head.seq and _is_past(head, epoch_start.base):
         _check_opening(entry, epoch_start.base)
-        return EntryAction.UNAPPLY
+        return EntryAction.ROLL_BACK
     check_follows(head, entry, epoch_start)
     return EntryAction.NEXT
 

@@ -25,14 +25,13 @@ from collective.catalog.entries.entry import (
     verify_signature,
 )
 from collective.catalog.queries.reader import Reader
-from collective.catalog.state import shadow_tree
-from collective.catalog.state import stores as applying
+from collective.catalog.state import shadow_tree, stores
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.epochs import note_entry
 from collective.catalog.state.members import (
     apply_member_operation,
     apply_root_operation,
-    cut_statements,
+    clamp_statements,
     signing_public_key,
 )
 from collective.catalog.tree.inode_tables import InodeTables
@@ -51,7 +50,7 @@ class EntryApplier:
         self.federation_domain = federation_domain
         self.root_certificate = root_certificate
         self.root_feed_id = root_feed_id(root_certificate.public_bytes(Encoding.DER))
-        self.made_beside: dict[bytes, shadow_tree.BuiltTree] = {}  # by feed: trees that wait to be shown
+        self.built_trees: dict[bytes, shadow_tree.BuiltTree] = {}  # by feed: trees that wait to be shown
 
     def verify(self, entry: ParsedEntry) -> tuple[str, str]:
         """Check the signature against the feed's one writer; (kind, owner). Raises: Corrupt, NotFound, Refused."""
@@ -92,19 +91,19 @@ class EntryApplier:
         feed = self.reader.feed(header.feed_id)
         check_follows(feed.head if feed else FeedState(), entry, epoch_start_of(entry, kind))
         if feed is None:
-            number = applying.add_feed(self.database, header.feed_id, kind, owner)
-            applying.note_joined(self.database)
+            number = stores.add_feed(self.database, header.feed_id, kind, owner)
+            stores.note_joined(self.database)
         else:
             number = feed.id
-        applying.set_head(self.database, number, FeedState.after(entry))
+        stores.set_head(self.database, number, FeedState.after(entry))
         self.database.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", number, header.seq, entry.hash, entry.raw)
         self.change_tables(entry, kind, owner, number)
         tree, opened_seq = (feed.tree, feed.opened_seq) if feed else (number, 0)
         is_next = kind == "store" and opened_seq == header.seq - 1  # else others wait before it (`open_waiting`)
-        if is_next and applying.open_entry(self.database, tree, entry, is_new=is_new, applied=applied):
+        if is_next and stores.open_entry(self.database, tree, entry, is_new=is_new, applied=applied):
             self.database.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", number)
-        applying.note_stamp(self.database, header.lamport)
-        applying.note_change(self.database)
+        stores.advance_lamport_clock(self.database, header.lamport)
+        stores.note_change(self.database)
 
     def change_tables(self, entry: ParsedEntry, kind: str, owner: str, number: int) -> None:
         """Apply the public part of a verified and stored entry to the derived tables; inside a transaction.
@@ -115,28 +114,28 @@ class EntryApplier:
         note_entry(self.database, number, header)
         body = parse_body(kind, entry.public_part)
         if entry.public_part and not body.ByteSize():
-            applying.record_refusal(self.database, number, header.seq, 0, "its public part cannot be decoded")
+            stores.record_refusal(self.database, number, header.seq, 0, "its public part cannot be decoded")
         if body.HasField("epoch_start"):
-            cut_statements(self.database, header.feed_id, header.epoch_number, body.epoch_start.base.seq)
+            clamp_statements(self.database, header.feed_id, header.epoch_number, body.epoch_start.base.seq)
         if isinstance(body, feed_pb2.StorePublic):
             query = "SELECT feed_id FROM members WHERE domain = ?"
             if header.seq == 1 and self.database.value(query, owner) != body.start.member_feed_id:
                 raise Corrupt("a store feed names another owner than its definition")
-            applying.apply_store_public(self.database, header.feed_id, body, header.seq)
+            stores.apply_store_public(self.database, header.feed_id, body, header.seq)
             return
         operations: Sequence[Operation] = body.operations
         for index, operation in enumerate(operations):
-            reason = applying.APPLIED_BEFORE
-            if applying.absorb(self.database, operation.id, number, header.seq):
+            reason = stores.APPLIED_BEFORE
+            if stores.absorb(self.database, operation.id, number, header.seq):
                 reason = attempt(self.database, partial(self._apply_operation, operation, header, owner))
                 if operation.WhichOneof("change") in ("datastore", "revocation"):  # mounts reload their trust too
-                    applying.note_joined(self.database)
+                    stores.note_joined(self.database)
                 elif operation.WhichOneof("change") != "holding":
                     self.database.increment("settings")  # see `Reader.settings_counter`
             if reason:
-                applying.record_refusal(self.database, number, header.seq, index, reason)
+                stores.record_refusal(self.database, number, header.seq, index, reason)
         if kind == "root":
-            applying.note_joined(self.database)  # the member list's order is who was first
+            stores.note_joined(self.database)  # the member list's order is who was first
 
     def _apply_operation(self, operation: Operation, header: feed_pb2.Header, owner: str) -> str:
         if isinstance(operation, feed_pb2.MemberOperation):
@@ -157,7 +156,7 @@ class EntryApplier:
         seq = shadow_tree.open_stored(self.database, feed, feed.tree, feed.opened_seq, feed.head.seq)
         if seq > feed.opened_seq:
             self.database.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", seq, feed.id)
-            applying.note_change(self.database)
+            stores.note_change(self.database)
         return seq - feed.opened_seq
 
     def waits_to_be_opened(self, feed_id: bytes) -> bool:

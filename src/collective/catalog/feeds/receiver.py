@@ -16,11 +16,11 @@ from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, Gap, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
-from collective.catalog.feeds.rollback import go_back, is_made, unapply
+from collective.catalog.feeds.rollback import go_back, is_built, roll_back
 from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.state.epochs import entry_standing_at, is_folded, keep_abandoned, last_kept_seq
+from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq
 from collective.catalog.state.stores import note_change
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
@@ -59,8 +59,8 @@ class FeedReceiver:
         entry = parse_entry(raw)
         with self._database.lock:
             feed = self._reader.feed(entry.header.feed_id)
-            standing = self._standing_for(entry)
-            if standing == entry.hash or is_folded(self._reader, entry.header):
+            existing = self._hash_at_position_of(entry)
+            if existing == entry.hash or is_in_snapshot(self._reader, entry.header):
                 return False
             kind, owner = self._applier.verify(entry)
             if feed is not None and feed.forked:
@@ -71,11 +71,11 @@ class FeedReceiver:
                     if feed is None:
                         self._writer.mark_unverified(entry.header.feed_id, "its entries are with others alone")
                     elif kind != "root" or not self._is_of_another_home(feed, entry):
-                        return self._own_came(feed, entry, standing)
+                        return self._take_unknown_own(feed, entry, existing)
                     elif entry.header.epoch_number <= feed.head.epoch_number:
                         keep_abandoned(self._database, entry)
                         return False
-                return self._take(feed, entry, kind, standing, own=own, at_once=at_once)
+                return self._take(feed, entry, kind, existing, own=own, at_once=at_once)
             except Fork:
                 self._keep_fork(entry)
                 raise
@@ -95,22 +95,22 @@ class FeedReceiver:
         raise Gap(f"entry {entry.header.seq} is of an epoch whose beginning has not come", "it is pulled")
 
     def _take(
-        self, feed: Feed | None, entry: ParsedEntry, kind: str, standing: bytes | None, *, own: bool, at_once: bool
+        self, feed: Feed | None, entry: ParsedEntry, kind: str, existing: bytes | None, *, own: bool, at_once: bool
     ) -> bool:
         head = feed.head if feed else FeedState()
         start = epoch_start_of(entry, kind)
-        match judge(head, entry, start, standing):
+        match judge(head, entry, start, existing):
             case EntryAction.KNOWN:
                 return False
             case EntryAction.LEFT:
                 if own or kind == "root":  # of which the next epoch may go on from there
                     keep_abandoned(self._database, entry)
                 return False
-            case EntryAction.UNAPPLY:
+            case EntryAction.ROLL_BACK:
                 assert feed is not None
                 assert start is not None
                 base = start.base
-                there = entry_standing_at(self._reader, feed.feed_id, base.epoch_id, base.seq)
+                there = entry_hash_at(self._reader, feed.feed_id, base.epoch_id, base.seq)
                 if there not in (None, base.hash):
                     raise Fork(f"entry {entry.header.seq} opens an epoch on another entry {base.seq} than the one here")
                 if kind == "root":
@@ -118,14 +118,14 @@ class FeedReceiver:
                     return True
                 kept = last_kept_seq(self._reader, feed.feed_id, base)
                 makes_tree = kind == "store" and feed.dropped_seq <= kept and kept > 0 and feed.opened_seq > 0
-                if makes_tree and not at_once and not is_made(self._applier, feed, kept):
+                if makes_tree and not at_once and not is_built(self._applier, feed, kept):
                     raise GoesBack(feed.feed_id, kept)
                 with self._database.change():
-                    self._unapply(feed, kept)
+                    self._roll_back(feed, kept)
                     if kept == base.seq:
                         self._applier.apply(entry)
                     if own:
-                        self._writer.note_taken_back(feed.feed_id)
+                        self._writer.note_recovered_head(feed.feed_id)
                 if kept != base.seq:
                     raise Gap(f"entry {entry.header.seq} came, {kept + 1} is next", "the missing entries are pulled")
             case EntryAction.NEXT:
@@ -135,7 +135,7 @@ class FeedReceiver:
                     if policy_epoch and policy_epoch != self._reader.policy_epoch():
                         open_wraps(self._writer)  # a DataStore has a new key: its readers must never be without it
                     if own:
-                        self._writer.note_taken_back(entry.header.feed_id)
+                        self._writer.note_recovered_head(entry.header.feed_id)
                     elif kind == "root":
                         self._check_signer()
         return True
@@ -151,7 +151,7 @@ class FeedReceiver:
         """Go over to an epoch of the root feed that another home opened, at once: in between, the home that signed on
         the common part would do so again. Raises: Gap while entries between that part and `base` are missing."""
         between: list[ParsedEntry] = []
-        while base.seq and entry_standing_at(self._reader, feed.feed_id, base.epoch_id, base.seq) != base.hash:
+        while base.seq and entry_hash_at(self._reader, feed.feed_id, base.epoch_id, base.seq) != base.hash:
             rows = self._database.rows(
                 "SELECT entry FROM abandoned WHERE feed_id = ? AND epoch_id = ? AND seq <= ? ORDER BY seq",
                 feed.feed_id,
@@ -166,19 +166,19 @@ class FeedReceiver:
                 )
             between[:0], base = epoch, start.base
         with self._database.change():
-            self._unapply(feed, base.seq)
+            self._roll_back(feed, base.seq)
             for one in (*between, entry):
                 self._applier.apply(one)
-            self._writer.note_taken_back(feed.feed_id)
+            self._writer.note_recovered_head(feed.feed_id)
             self._check_signer()
 
-    def _unapply(self, feed: Feed, kept_seq: int) -> None:
-        count = unapply(self._applier, feed, kept_seq)
+    def _roll_back(self, feed: Feed, kept_seq: int) -> None:
+        count = roll_back(self._applier, feed, kept_seq)
         self._writer.observer.warning("catalog.unapplied", feed=feed.feed_id.hex(), kept=kept_seq, entries=count)
 
-    def _own_came(self, feed: Feed, entry: ParsedEntry, standing: bytes | None) -> bool:
+    def _take_unknown_own(self, feed: Feed, entry: ParsedEntry, existing: bytes | None) -> bool:
         """Handle a verified entry of an own verified feed that is not on the chain here."""
-        if standing is not None:
+        if existing is not None:
             raise Fork(f"another process signed entry {entry.header.seq} of feed {feed.feed_id.hex()[:12]}")
         if entry.header.epoch_number < feed.head.epoch_number:
             keep_abandoned(self._database, entry)
@@ -202,12 +202,12 @@ class FeedReceiver:
                 raise Conflict(f"feed {entry.header.feed_id.hex()[:12]} is not written here")
             if not self._writer.is_unverified(entry.header.feed_id):
                 self.receive(raw)
-            elif self._standing_for(entry) != entry.hash:
+            elif self._hash_at_position_of(entry) != entry.hash:
                 keep_abandoned(self._database, entry)
 
-    def _standing_for(self, entry: ParsedEntry) -> bytes | None:
+    def _hash_at_position_of(self, entry: ParsedEntry) -> bytes | None:
         """The hash of the entry that is here in the place which this one claims."""
-        return entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
+        return entry_hash_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
 
     def _keep_fork(self, entry: ParsedEntry) -> None:
         """Keep an entry that contradicts the chain, and the one that is here, as evidence; the feed is taken no

@@ -12,15 +12,14 @@ from collections.abc import Iterator
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.feeds.applier import EntryApplier
-from collective.catalog.state import shadow_tree
-from collective.catalog.state import stores as applying
+from collective.catalog.state import shadow_tree, stores
 from collective.catalog.state.epochs import keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, stored_head
 from collective.core.errors import Conflict
 
 
 def go_back(applier: EntryApplier, feed_id: bytes, kept_seq: int) -> Iterator[None]:
-    """Build a store's tree as it was at its entry `kept_seq`, for `unapply` to show; one slice at each step."""
+    """Build a store's tree as it was at its entry `kept_seq`, for `roll_back` to show; one slice at each step."""
     feed = applier.reader.feed(feed_id)
     if feed is None or feed.kind != "store" or not feed.dropped_seq <= kept_seq < feed.head.seq:
         return
@@ -30,14 +29,14 @@ def go_back(applier: EntryApplier, feed_id: bytes, kept_seq: int) -> Iterator[No
     except BaseException:
         applier.database.unfinished_trees.discard(tree)
         raise
-    earlier = applier.made_beside.get(feed_id)
+    earlier = applier.built_trees.get(feed_id)
     if earlier is not None:
         applier.database.unfinished_trees.discard(earlier.tree)
     opened = min(kept_seq, feed.opened_seq)
-    applier.made_beside[feed_id] = shadow_tree.BuiltTree(tree, kept_seq, opened, feed.dropped_seq)
+    applier.built_trees[feed_id] = shadow_tree.BuiltTree(tree, kept_seq, opened, feed.dropped_seq)
 
 
-def unapply(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:
+def roll_back(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:
     """Roll a feed back to its entry `kept_seq` (0: to nothing); returns how many entries were rolled back. Inside a
     change.
 
@@ -50,7 +49,7 @@ def unapply(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:
             "its owner started from a copy that is too old; the newest copy of its database mends it",
         )
     database = applier.database
-    for entry in applying.stored_entries(database, feed.id, kept_seq):
+    for entry in stores.stored_entries(database, feed.id, kept_seq):
         keep_abandoned(database, entry)
     count = database.execute("DELETE FROM entries WHERE feed = ? AND seq > ?", feed.id, kept_seq)
     _forget(database, feed)
@@ -61,15 +60,15 @@ def unapply(applier: EntryApplier, feed: Feed, kept_seq: int) -> int:
     else:
         shadow_tree.forget(database, feed.tree)
         database.execute("DELETE FROM feeds WHERE id = ?", feed.id)
-    applying.note_change(database)
-    applying.note_joined(database)
+    stores.note_change(database)
+    stores.note_joined(database)
     return count
 
 
 def _forget(database: Database, feed: Feed) -> None:
     """Delete everything that derives from this feed alone."""
     if feed.kind == "store":
-        applying.forget_public(database, feed.id, feed.feed_id)
+        stores.forget_public(database, feed.id, feed.feed_id)
         database.execute("UPDATE holdings SET seq = head_seq WHERE feed_id = ?", feed.feed_id)
         return
     shadow_tree.forget(database, feed.tree)
@@ -78,8 +77,8 @@ def _forget(database: Database, feed: Feed) -> None:
         database.execute("DELETE FROM members")
         database.execute("DELETE FROM redemptions")
         return
-    stores = "feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?)"
-    database.execute(f"DELETE FROM wraps WHERE {stores}", feed.owner)
+    owned = "feed_id IN (SELECT feed_id FROM datastores WHERE owner = ?)"
+    database.execute(f"DELETE FROM wraps WHERE {owned}", feed.owner)
     for table in ("datastores", "grants", "invites", "invite_grants"):
         database.execute(f"DELETE FROM {table} WHERE owner = ?", feed.owner)
     by_domain = ("revocations", "signing_keys", "cards", "stated_copies", "holdings", "key_backups", "recovery_notices")
@@ -87,18 +86,18 @@ def _forget(database: Database, feed: Feed) -> None:
         database.execute(f"DELETE FROM {table} WHERE domain = ?", feed.owner)
 
 
-def is_made(applier: EntryApplier, feed: Feed, kept_seq: int) -> bool:
+def is_built(applier: EntryApplier, feed: Feed, kept_seq: int) -> bool:
     """Whether a store's tree at that entry was built and can be shown."""
-    made = applier.made_beside.get(feed.feed_id)
+    made = applier.built_trees.get(feed.feed_id)
     wanted = (kept_seq, min(kept_seq, feed.opened_seq), feed.dropped_seq)
     return made is not None and (made.kept_seq, made.opened_seq, made.dropped_seq) == wanted
 
 
 def _show_earlier(applier: EntryApplier, feed: Feed, kept_seq: int) -> None:
-    if not is_made(applier, feed, kept_seq):
+    if not is_built(applier, feed, kept_seq):
         for _ in go_back(applier, feed.feed_id, kept_seq):
             continue
-    made = applier.made_beside.pop(feed.feed_id)
+    made = applier.built_trees.pop(feed.feed_id)
     shadow_tree.show(applier.database, feed.id, made.tree, made.opened_seq)
 
 
@@ -109,7 +108,7 @@ def _rebuild(applier: EntryApplier, feed: Feed) -> None:
     if feed.dropped_seq:
         load_public(applier.reader, feed.id, feed.feed_id, feed.dropped_seq)
         head = FeedState.at_base(stored_head(database, feed.feed_id, feed.dropped_seq))
-    for entry in applying.stored_entries(database, feed.id, feed.dropped_seq):
+    for entry in stores.stored_entries(database, feed.id, feed.dropped_seq):
         head = FeedState.after(entry)
         applier.change_tables(entry, feed.kind, feed.owner, feed.id)
-    applying.set_head(database, feed.id, head)
+    stores.set_head(database, feed.id, head)

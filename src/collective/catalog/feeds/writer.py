@@ -86,9 +86,9 @@ class FeedWriter:
         self.files_by_member = FileUsage()
         self.earlier_by_member = HistoryUsage()
         self._announced: dict[bytes, int] = {}
-        self._unannounced: dict[bytes, feed_pb2.Position] = {}  # heads that the change under way made
-        self._unkept: dict[bytes, feed_pb2.Position] = {}  # … and committed ones that are not synced beside it yet
-        self._keeps_later = False
+        self._unannounced: dict[bytes, feed_pb2.Position] = {}  # the heads that the open transaction made
+        self._unsynced_heads: dict[bytes, feed_pb2.Position] = {}  # committed, and not in the head files yet
+        self._defers_head_sync = False
         self.database.after_commit.append(self._committed)
         self.database.after_rollback.append(self._unannounced.clear)
         finish_upgrade(self.database, self.own_domain)
@@ -97,26 +97,26 @@ class FeedWriter:
                 self._announced[feed_id] = position.seq
         rollback_check.find_unverified(self)
         begin_contacts(self)
-        self._find_unkept()
+        self._find_unsynced_heads()
 
-    def _find_unkept(self) -> None:
+    def _find_unsynced_heads(self) -> None:
         """Find entries whose head an earlier run did not store beside the database. They are not served before the next
         change has stored it: an older database could otherwise forget them unnoticed."""
         for feed_id, position in self.own_heads().items():
             kept = self.heads_kept.newest(feed_id)
             if kept is None or kept.hash != position.hash:
-                self._unkept[feed_id] = position
+                self._unsynced_heads[feed_id] = position
                 self._announced[feed_id] = min(kept.seq if kept is not None else 0, position.seq)
 
     @contextmanager
     def heads_kept_later(self) -> Iterator[None]:
         """Own entries made inside are durable as soon as `change` returns, and served after the next `keep_heads`."""
         with self.database.lock:
-            self._keeps_later = True
+            self._defers_head_sync = True
             try:
                 yield
             finally:
-                self._keeps_later = False
+                self._defers_head_sync = False
 
     def keep_heads(self) -> None:
         """Sync the heads of own entries beside the database; only then they are served. A refusal is logged."""
@@ -129,19 +129,19 @@ class FeedWriter:
     def _committed(self) -> None:
         made = dict(self._unannounced)
         self._unannounced.clear()
-        self._unkept.update(made)
-        if self._keeps_later:
+        self._unsynced_heads.update(made)
+        if self._defers_head_sync:
             return
         if made:
             self._keep_heads()
-        elif self._unkept:
+        elif self._unsynced_heads:
             self.keep_heads()  # a refusal was for an earlier change to tell; what this one did is durable
 
     def _keep_heads(self) -> None:
-        for feed_id, position in list(self._unkept.items()):
+        for feed_id, position in list(self._unsynced_heads.items()):
             self.heads_kept.keep(feed_id, position)
             self._announced[feed_id] = position.seq
-            del self._unkept[feed_id]
+            del self._unsynced_heads[feed_id]
 
     # ------------------------------------------------------------ own feeds
     def own_member_feed(self) -> bytes:
@@ -208,12 +208,12 @@ class FeedWriter:
             return self.own.root_key is not None and self.reader.root_state().signer in ("", self.own_domain)
         return owner == self.own_domain
 
-    def note_taken_back(self, feed_id: bytes) -> None:
+    def note_recovered_head(self, feed_id: bytes) -> None:
         """Entries of an own feed were returned or rolled back; call it inside the change."""
         feed = self.reader.feed(feed_id)
         if feed is not None and not self.writes(feed.kind, feed.owner):  # another home signs the root feed now
             self._announced.pop(feed_id, None)
-            self._unkept.pop(feed_id, None)
+            self._unsynced_heads.pop(feed_id, None)
             self.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
             return
         self._announced[feed_id] = feed.head.seq if feed else 0

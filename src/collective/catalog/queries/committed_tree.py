@@ -139,9 +139,9 @@ class CommittedTree:
         return node
 
     def _lookup(self, parent_ino: int, name: bytes) -> Node:
-        standing = self.namespace.children.get(parent_ino, {}).get(name)
-        if standing is not None:
-            return self.get(standing)
+        existing = self.namespace.children.get(parent_ino, {}).get(name)
+        if existing is not None:
+            return self.get(existing)
         if parent_ino not in self.namespace.synthetic:
             store = self._readable_store(parent_ino)
             if rows := self._database.rows(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name):

@@ -58,12 +58,12 @@ def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierConten
             of_file.setdefault(lists.file(row.inode), []).append(row)
         else:
             yield EarlierContent(row.ended, row.size_bytes, row.member)
-    for (_, standing), versions in of_file.items():
-        if not standing and len(versions) == 1:
+    for (_, existing), versions in of_file.items():
+        if not existing and len(versions) == 1:
             yield EarlierContent(versions[0].ended, versions[0].size_bytes, versions[0].member)
             continue
         seen: set[bytes] = set()
-        lists.add_chunks(standing, seen)
+        lists.add_chunks(existing, seen)
         for row in versions:
             yield EarlierContent(row.ended, lists.add_chunks(row.version, seen), row.member)
 
@@ -93,11 +93,11 @@ class _Row(NamedTuple):
 def _different(rows: Spool[_Row], lists: _ChunkLists) -> Iterator[_Row]:
     """The rows whose bytes no present file has, and no row before."""
     sizes = Counter(row.size_bytes for row in rows if row.size_bytes >= COMPARED_BYTES)
-    standing = lists.standing_like(sizes.keys())
-    if len(standing) > COMPARED_AT_MOST:
-        standing = {}
-    sizes.update(standing.values())
-    seen = {lists.names(version) for version in standing}
+    existing = lists.present_with_sizes(sizes.keys())
+    if len(existing) > COMPARED_AT_MOST:
+        existing = {}
+    sizes.update(existing.values())
+    seen = {lists.names(version) for version in existing}
     for row in rows:
         if sizes[row.size_bytes] > 1:
             names = lists.names(row.version)
@@ -114,7 +114,7 @@ class _ChunkLists:
         self._reader = reader
         self._store = store
 
-    def standing_like(self, sizes: Set[int]) -> dict[bytes, int]:
+    def present_with_sizes(self, sizes: Set[int]) -> dict[bytes, int]:
         """Versions of files that are there, of one of these sizes: version -> size. Stops at one too many."""
         if not sizes:
             return {}

@@ -72,7 +72,7 @@ class JoinedTree:
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
-        self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
+        self._has_stale_overrides = False  # whether the overlay may still show refused or discarded changes
         self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `queue`, what `_look` found
 
     def load_eagerly(self) -> None:
@@ -119,7 +119,7 @@ class JoinedTree:
                 self.free_drained()
             if queued and self._is_eager:
                 with self._lock:
-                    self._queued_over(self._committed_at(counters.joined), ROOT_INO)
+                    self._overlay_for(self._committed_at(counters.joined), ROOT_INO)
             self._queued = counters.joined, counters.queue, queued
         return self._committed_at(counters.joined), queued
 
@@ -129,7 +129,7 @@ class JoinedTree:
         if ino >> NUMBER_BITS not in queued:
             return question(committed)
         with self._lock:
-            return question(self._queued_over(committed, ino))
+            return question(self._overlay_for(committed, ino))
 
     def change_counter(self) -> int:
         """Grows with every change to any name or attribute."""
@@ -147,8 +147,8 @@ class JoinedTree:
         if parent_ino >> NUMBER_BITS not in queued:
             return self._with_queued(committed.lookup(parent_ino, name), queued)
         with self._lock:
-            node = self._queued_over(committed, parent_ino).lookup(parent_ino, name)
-            return self._overlay.get(node.ino) if self._lay_on_deferred([node.ino]) else node
+            node = self._overlay_for(committed, parent_ino).lookup(parent_ino, name)
+            return self._overlay.get(node.ino) if self._apply_deferred([node.ino]) else node
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a directory: names above `after` in byte order. Raises: NotFound, Refused."""
@@ -157,8 +157,8 @@ class JoinedTree:
             page = committed.list(ino, after, limit)
             return [(name, self._with_queued(node, queued)) for name, node in page] if queued else page
         with self._lock:
-            page = self._queued_over(committed, ino).list(ino, after, limit)
-            has_changed = self._lay_on_deferred([node.ino for _, node in page])
+            page = self._overlay_for(committed, ino).list(ino, after, limit)
+            has_changed = self._apply_deferred([node.ino for _, node in page])
             return self._overlay.list(ino, after, limit) if has_changed else page
 
     def _with_queued(self, node: Node, queued: frozenset[int]) -> Node:
@@ -289,23 +289,23 @@ class JoinedTree:
             return *state, stored.mtime_ns, stored.ctime_ns, committed.count_names(ino)
         return state
 
-    def _queued_over(self, committed: CommittedTree, ino: int) -> Overlay:
+    def _overlay_for(self, committed: CommittedTree, ino: int) -> Overlay:
         """The overlay, up to date for this inode and the names in it; under the lock."""
         self._overlay.base = committed
         counters = self._reader.counters()
         if counters.queue != self._seen or counters != self._checked:
             with self._reader.database.read_transaction():
                 if counters.queue != self._seen:
-                    self._look_at_queued(committed, counters)
+                    self._read_queue(committed, counters)
                 if self._is_outdated(counters):
                     self._rows.clear()
-                    self._look_at_queued(committed, counters)
+                    self._read_queue(committed, counters)
                 self._overlay.refused_stores = set(self._reader.database.column(_REFUSED_STORES))
             self._checked = counters
-        self._lay_on_deferred([ino])
+        self._apply_deferred([ino])
         return self._overlay
 
-    def _lay_on_deferred(self, inos: Sequence[int]) -> bool:
+    def _apply_deferred(self, inos: Sequence[int]) -> bool:
         """Apply the deferred changes that these inodes depend on; whether there were any."""
         work = [(store, rows) for store in self._stores.values() if store and (rows := store.take_deferred(inos))]
         try:
@@ -313,7 +313,7 @@ class JoinedTree:
                 with self._reader.database.read_transaction():
                     if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
                         self._settle_gone_rows()
-                    store.lay_on_rows(rows)
+                    store.apply_rows(rows)
         except BaseException:
             self.forget()  # the rows are taken
             raise
@@ -328,17 +328,17 @@ class JoinedTree:
             if _is_shown(store := known.get(feed_id))
         )
 
-    def _look_at_queued(self, committed: CommittedTree, counters: Counters) -> None:
+    def _read_queue(self, committed: CommittedTree, counters: Counters) -> None:
         """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
         database = self._reader.database
         if self._rows:
             self._settle_gone_rows()
         # a long queue is laid on anew once, at its end, and not after each batch that is refused
         waiting = "SELECT 1 FROM staged INDEXED BY staged_by_store WHERE state = 'waiting' LIMIT 1"
-        if self._has_remains and (not self.holds_long_queue or not database.has(waiting)):
+        if self._has_stale_overrides and (not self.holds_long_queue or not database.has(waiting)):
             self._rows.clear()
         if not self._rows:
-            self._overlay, self._stores, self._has_remains = Overlay(committed, self._queued_content), {}, False
+            self._overlay, self._stores, self._has_stale_overrides = Overlay(committed, self._queued_content), {}, False
         known = self._reader.stores_at(counters.joined)
         query = (
             "SELECT number, feed_id, random, since_ms, operation, state FROM staged"
@@ -377,7 +377,7 @@ class JoinedTree:
             self._overlay.settle(gone)
             for number in gone:
                 id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=page.pop(number))
-                self._has_remains = self._has_remains or not self._reader.is_applied(id_)
+                self._has_stale_overrides = self._has_stale_overrides or not self._reader.is_applied(id_)
             self._rows[part] = b"".join(_ROW.pack(*row) for row in page.items())
             start += len(page) * _ROW.size
 

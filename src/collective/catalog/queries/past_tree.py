@@ -88,16 +88,16 @@ class PastTree:
         query = f"SELECT DISTINCT name {_GONE_FROM} AND name > ? ORDER BY name LIMIT ?"
         found: dict[bytes, Node] = {}
         while len(found) < limit:
-            standing = dict(self._present.list(ino, after, limit))
+            existing = dict(self._present.list(ino, after, limit))
             gone = self._reader.database.column(query, store.store_number, folder, after, limit)
             lost = names.lost_after(folder, after, limit)
-            if not (pages := [page for page in (standing, gone, lost) if page]):
+            if not (pages := [page for page in (existing, gone, lost) if page]):
                 break
             after = min(map(max, pages))  # up to here all are complete
-            found |= self._as_then(store, folder, standing, min(map(min, pages)), after, names)
+            found |= self._as_then(store, folder, existing, min(map(min, pages)), after, names)
             found |= self._lost(store, folder, (name for name in lost if name <= after), names)
             found = self._without_cycles(ino, found)
-            for name, node in () if self._is_one_store else standing.items():
+            for name, node in () if self._is_one_store else existing.items():
                 if node.is_directory and name <= after and (name not in found or found[name].ino != node.ino):
                     self._note_datastores(store, ino, name)
         return sorted(found.items())[:limit]
@@ -140,7 +140,7 @@ class PastTree:
     def as_removed(self, store: DataStore, number: int, change: int) -> tuple[Node, feed_pb2.Content | None] | None:
         """An inode as `change` removed it, whatever this tree's time, and a file's content; None: it is not kept."""
         then = self._row_then(store, number, change - 1)
-        if then is None and not held_names(self._reader, store, number):
+        if then is None and not had_children(self._reader, store, number):
             return None
         node = self._removed_node(store, number, then or _FOLDER_ROW)
         return node, then and content_in(store.feed_id, then[0]).to_content()
@@ -166,27 +166,27 @@ class PastTree:
 
     def _child(self, store: DataStore, folder: Node, name: bytes, names: PastNames) -> Node | None:
         try:
-            standing = {name: self._present.lookup(folder.ino, name)}
+            existing = {name: self._present.lookup(folder.ino, name)}
         except NotFound:
-            standing = {}
+            existing = {}
         if folder.store_id != store.feed_id:  # it leads to other DataStores
-            return standing.get(name)
+            return existing.get(name)
         if name in names.lost.get(folder.number, ()) and (lost := self._lost(store, folder.number, [name], names)):
             return lost[name]
-        return self._as_then(store, folder.number, standing, name, name, names).get(name)
+        return self._as_then(store, folder.number, existing, name, name, names).get(name)
 
     def _as_then(
-        self, store: DataStore, folder: int, standing: dict[bytes, Node], low: bytes, high: bytes, names: PastNames
+        self, store: DataStore, folder: int, existing: dict[bytes, Node], low: bytes, high: bytes, names: PastNames
     ) -> dict[bytes, Node]:
-        """What had the names from `low` to `high` in a folder, by the tables; `standing` is what has them now, and
+        """What had the names from `low` to `high` in a folder, by the tables; `existing` is what has them now, and
         perhaps more."""
         last, place = self._last_change(store), (store.store_number, folder, low, high)
-        standing = {
+        existing = {
             name: node
-            for name, node in standing.items()
+            for name, node in existing.items()
             if name <= high and not (node.store_id == store.feed_id and names.is_later(folder, name, node.number))
         }
-        found = self._standing(store, folder, standing, last)
+        found = self._existed_then(store, folder, existing, last)
         query = (
             "SELECT name, inode, change, EXISTS (SELECT 1 FROM gone i WHERE i.store = gone.store AND i.parent ="
             f" gone.inode) {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
@@ -214,7 +214,7 @@ class PastTree:
             try:
                 node = self._present.get(located(store, number))
             except NotFound:
-                if then or names.lost.get(number) or held_names(self._reader, store, number):
+                if then or names.lost.get(number) or had_children(self._reader, store, number):
                     found[name] = self._removed_node(store, number, then or _FOLDER_ROW)
             else:
                 if then or self._reader.database.has(is_unchanged, store.store_number, number, last):
@@ -230,7 +230,7 @@ class PastTree:
             self.notes.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
         return self._past_names[store.feed_id]
 
-    def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
+    def _existed_then(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
         """Those of a folder's present nodes that existed then, by name."""
         found: dict[bytes, Node] = {}
         query = (
@@ -343,7 +343,7 @@ def _store_of(reader: Reader, ino: int) -> DataStore | None:
     return next((one for one in reader.datastores() if one.inode_prefix == prefix and one.readable), None)
 
 
-def held_names(reader: Reader, store: DataStore, number: int) -> bool:
+def had_children(reader: Reader, store: DataStore, number: int) -> bool:
     """Whether something was removed from inside an inode: it is, or was, a folder."""
     query = "SELECT 1 FROM gone WHERE store = ? AND parent = ? LIMIT 1"
     return reader.database.has(query, store.store_number, number)

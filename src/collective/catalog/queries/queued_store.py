@@ -58,12 +58,12 @@ class QueuedStore:
             self._has_skipped = True
             return
         if self._deferred.count and state == "refused":  # it may be shown in any folder
-            self.lay_on_rows(self._deferred.remaining())
+            self.apply_rows(self._deferred.remaining())
             self._deferred = DeferredChanges()
         elif self._deferred.count:
-            self.lay_on_rows(self._deferred.take(inodes_of(change.operation)))
-            if place and (standing := self._state.target(*place)):
-                self.lay_on_rows(self._deferred.take([standing]))
+            self.apply_rows(self._deferred.take(inodes_of(change.operation)))
+            if place and (existing := self._state.target(*place)):
+                self.apply_rows(self._deferred.take([existing]))
         self._lay_on(number, change, since_ms * 10**6, refused=state == "refused")
 
     def take_deferred(self, inos: Iterable[int]) -> Sequence[int]:
@@ -72,7 +72,7 @@ class QueuedStore:
             return []
         return self._deferred.take(ino & NUMBER_MASK for ino in inos if ino >> NUMBER_BITS == self._store.inode_prefix)
 
-    def lay_on_rows(self, numbers: Sequence[int]) -> None:
+    def apply_rows(self, numbers: Sequence[int]) -> None:
         """Apply deferred rows, except those that have left the queue. Call it in a read transaction: a change that
         drains meanwhile would meet its own result."""
         for start in range(0, len(numbers), ROWS_PER_LOOK):

@@ -29,7 +29,7 @@ from collective.catalog.tree.operations import MAX_NUMBER
 from collective.wire import feed_pb2, submit_pb2
 
 ENTRIES_PER_ROUND = 64  # a round is one change: the writer thread is free in between
-_SAID_ANEW = frozenset({"card", "holding"})
+_RESTATED = frozenset({"card", "holding"})
 
 
 def replay(writer: FeedWriter, now: float) -> bool:
@@ -73,7 +73,7 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
             writer.append_root(root_operations)
         return True
     if isinstance(body, feed_pb2.MemberBody):
-        unsaid = [operation for operation in body.operations if operation.WhichOneof("change") not in _SAID_ANEW]
+        unsaid = [operation for operation in body.operations if operation.WhichOneof("change") not in _RESTATED]
         if operations := list(_not_outdated(writer, kind, entry, unsaid)):
             writer.append_member(list(without_losses(writer, operations)))
             for feed_id in {one.datastore.feed_id for one in operations if one.HasField("datastore")}:

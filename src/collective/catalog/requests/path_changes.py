@@ -27,11 +27,11 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     if not names:
         shown = shown_path(plan.tree.shown_path(plan.store))  # the bare path may be another member's DataStore
         raise Refused(f"{shown} is a DataStore", f"delete it with: collective datastore delete {quote(shown)}")
-    parent, standing = plan.existing(request.path, names)
-    if standing.is_directory and not request.recursive and plan.tree.list(standing.ino, b"", 1):
+    parent, existing = plan.existing(request.path, names)
+    if existing.is_directory and not request.recursive and plan.tree.list(existing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")
-    found = Spool(plan.changes.folder, [(parent, names[-1], standing.number)])
-    folders = [standing] if standing.is_directory else []
+    found = Spool(plan.changes.folder, [(parent, names[-1], existing.number)])
+    folders = [existing] if existing.is_directory else []
     kept = KeptFiles(plan.writer.reader, plan.store, plan.now) if plan.store.limits.append_only else None
     while folders:
         folder = folders.pop()
@@ -63,9 +63,9 @@ def _both_ends(
     return parent, source, to_names
 
 
-def _taken(plan: Planner, standing: Node) -> Conflict:
+def _taken(plan: Planner, existing: Node) -> Conflict:
     """What stands in the way, at the destination or in the folder there."""
-    place = plan.tree.path_of(plan.store, standing.number)
+    place = plan.tree.path_of(plan.store, existing.number)
     return Conflict(f"{shown_path(place)} is there already", "remove it first")
 
 
@@ -100,11 +100,11 @@ def plan_copy(plan: Planner, names: list[bytes], request: control_pb2.CopyPath) 
     Raises: Conflict, NotFound, Refused, Unreachable (no numbers).
     """
     _, source, to_names = _both_ends(plan, names, request)
-    to_parent, to_name, standing = plan.destination(to_names, names[-1])
+    to_parent, to_name, existing = plan.destination(to_names, names[-1])
     if source.is_directory and not request.recursive:
         raise Refused(f"{shown_path(request.source)} is a folder", "copy it with cp -r")
     plan.not_inside(source, to_parent)
-    if standing is None:
+    if existing is None:
         number = copy_node(plan, source, to_parent, to_name)
         folders = [(source, number)] if source.is_directory else []
         while folders:
@@ -116,12 +116,12 @@ def plan_copy(plan: Planner, names: list[bytes], request: control_pb2.CopyPath) 
                         number = copy_node(plan, child, copy, child_name)
                         if child.is_directory:
                             folders.append((child, number))
-    elif standing.number == source.number:
+    elif existing.number == source.number:
         raise Conflict("source and destination are one file", "choose another name")
-    elif stat.S_ISREG(standing.mode) and stat.S_ISREG(source.mode):
-        plan.set_content(standing, plan.tree.content(source).to_content(), source.mtime_ns)
+    elif stat.S_ISREG(existing.mode) and stat.S_ISREG(source.mode):
+        plan.set_content(existing, plan.tree.content(source).to_content(), source.mtime_ns)
     else:
-        raise _taken(plan, standing)
+        raise _taken(plan, existing)
 
 
 def copy_node(plan: Planner, node: Node, parent: int, name: bytes, content: feed_pb2.Content | None = None) -> int:

@@ -215,14 +215,14 @@ class Planner:
         for depth, name in enumerate(names, 1):
             validate_name(name)
             made = self.made.get((number, name))
-            standing = (self.stored_child if make else self.child)(number, name) if made is None else None
-            if standing is not None:
-                self.same_store(name, standing)
-                if not standing.is_directory:
+            existing = (self.stored_child if make else self.child)(number, name) if made is None else None
+            if existing is not None:
+                self.same_store(name, existing)
+                if not existing.is_directory:
                     raise Conflict(f"{self.shown(names[:depth])} is not a folder")
             elif made is None and not make:
                 raise NotFound(f"there is no folder {self.shown(names[:depth])}")
-            number = standing.number if standing is not None else made or self.create(number, name, DIRECTORY_MODE)
+            number = existing.number if existing is not None else made or self.create(number, name, DIRECTORY_MODE)
             self._directories[tuple(names[:depth])] = number
         return number
 
@@ -247,8 +247,8 @@ class Planner:
         if not names:
             return None
         parent = self.directory(names[:-1], make=False)
-        standing = self.child(parent, names[-1])
-        return self.made.get((parent, names[-1])) or (standing.number if standing is not None else None)
+        existing = self.child(parent, names[-1])
+        return self.made.get((parent, names[-1])) or (existing.number if existing is not None else None)
 
     def existing(self, path: bytes, names: list[bytes]) -> tuple[int, Node]:
         """(parent, node) at a path that must be there. Raises: NotFound, Conflict."""
@@ -270,12 +270,12 @@ class Planner:
             return ROOT_NUMBER, old_name, self.child(ROOT_NUMBER, old_name)
         validate_name(names[-1])
         parent = self.directory(names[:-1], make=False)
-        standing = self.child(parent, names[-1])
-        if standing is not None:
-            self.same_store(names[-1], standing)
-            if standing.is_directory:
-                return standing.number, old_name, self.child(standing.number, old_name)
-        return parent, names[-1], standing
+        existing = self.child(parent, names[-1])
+        if existing is not None:
+            self.same_store(names[-1], existing)
+            if existing.is_directory:
+                return existing.number, old_name, self.child(existing.number, old_name)
+        return parent, names[-1], existing
 
     def file_place(self, destination: bytes, names: list[bytes], old_name: bytes) -> list[bytes]:
         """The names of a file that goes to `destination`, which has `names`. With a slash at its end that is a folder,

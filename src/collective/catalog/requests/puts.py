@@ -56,33 +56,33 @@ def plan_put(
     if not names:
         raise Conflict(f"{shown_path(request.path)} is a DataStore, not a file")
     parent, name = plan.directory(names[:-1], make=request.make_parents), names[-1]
-    standing = plan.child(parent, name)
-    if standing is not None and standing.is_directory:
+    existing = plan.child(parent, name)
+    if existing is not None and existing.is_directory:
         hint = f"to put it inside write {shown_path(request.path, request.owner)}/; else choose another name"
         raise Conflict(f"{shown_path(request.path)} is there and is not a file", hint)
     if request.same_file:
-        _put_name(plan, parent, name, standing, request, linked)
+        _put_name(plan, parent, name, existing, request, linked)
         return
-    is_shared = standing and standing.link_count > 1 + sum(node.ino == standing.ino for node in further if node)
-    must_split = request.breaks_link and is_shared and standing and standing.number == request.expected_inode
-    if standing is not None and not must_split and _is_as_asked(plan, standing, kind, request):
+    is_shared = existing and existing.link_count > 1 + sum(node.ino == existing.ino for node in further if node)
+    must_split = request.breaks_link and is_shared and existing and existing.number == request.expected_inode
+    if existing is not None and not must_split and _is_as_asked(plan, existing, kind, request):
         return
     if kind == stat.S_IFREG:
-        _check_expected(request, standing)
-    if standing and plan.store.limits.append_only and not is_shared and _has_content(plan, standing, kind, request):
-        _set_attributes_and_time(plan, standing, request)  # a new version would be refused
+        _check_expected(request, existing)
+    if existing and plan.store.limits.append_only and not is_shared and _has_content(plan, existing, kind, request):
+        _set_attributes_and_time(plan, existing, request)  # a new version would be refused
         return
-    if standing is None or kind != stat.S_IFREG or not stat.S_ISREG(standing.mode) or is_shared:
-        _create(plan, parent, name, kind, request, standing)
+    if existing is None or kind != stat.S_IFREG or not stat.S_ISREG(existing.mode) or is_shared:
+        _create(plan, parent, name, kind, request, existing)
     else:
-        if _may_be_stale(plan) or not _has_content_and_time(plan, standing, kind, request):
-            if request.mode and (revoked := standing.mode & ~request.mode & (stat.S_IRGRP | stat.S_IROTH)):
+        if _may_be_stale(plan) or not _has_content_and_time(plan, existing, kind, request):
+            if request.mode and (revoked := existing.mode & ~request.mode & (stat.S_IRGRP | stat.S_IROTH)):
                 # first, so that private content is never readable, also as a conflict copy
-                plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=standing.mode & ~revoked))
-            plan.set_content(standing, request.content, _mtime_ns(request))
+                plan.add(set_attributes=feed_pb2.SetAttributes(inode=existing.number, mode=existing.mode & ~revoked))
+            plan.set_content(existing, request.content, _mtime_ns(request))
             _add_layout(plan, request)
-        needed = [] if _may_be_stale(plan) else [expectation_of(standing.number, request.content)]
-        _set_attributes(plan, standing, request, *needed)  # after the content, to be refused or missed with it
+        needed = [] if _may_be_stale(plan) else [expectation_of(existing.number, request.content)]
+        _set_attributes(plan, existing, request, *needed)  # after the content, to be refused or missed with it
 
 
 def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
@@ -134,20 +134,20 @@ def _add_layout(plan: Planner, request: control_pb2.PutFile) -> None:
         plan.changes[-1].key_pages.extend(request.key_pages)
 
 
-def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile, *needed: feed_pb2.Expectation) -> None:
+def _set_attributes(plan: Planner, existing: Node, request: control_pb2.PutFile, *needed: feed_pb2.Expectation) -> None:
     """Mode and extended attributes, where they are not as asked."""
-    if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
-        plan.add(set_attributes=feed_pb2.SetAttributes(inode=standing.number, mode=request.mode), expectations=needed)
-    for change in _xattr_changes(plan, standing, request):
+    if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(existing.mode):
+        plan.add(set_attributes=feed_pb2.SetAttributes(inode=existing.number, mode=request.mode), expectations=needed)
+    for change in _xattr_changes(plan, existing, request):
         plan.add(set_xattr=change, expectations=needed)
 
 
-def _xattr_changes(plan: Planner, standing: Node, request: control_pb2.PutFile) -> list[feed_pb2.SetXattr]:
-    there = plan.tree.xattrs(standing.ino) if request.xattrs or request.removes_xattrs else {}
+def _xattr_changes(plan: Planner, existing: Node, request: control_pb2.PutFile) -> list[feed_pb2.SetXattr]:
+    there = plan.tree.xattrs(existing.ino) if request.xattrs or request.removes_xattrs else {}
     wanted = dict.fromkeys(name for name in there if request.removes_xattrs and name.startswith(b"user."))
     wanted |= {xattr.name: xattr.value for xattr in request.xattrs}
     return [
-        feed_pb2.SetXattr(inode=standing.number, name=name, value=value or b"", removed=value is None)
+        feed_pb2.SetXattr(inode=existing.number, name=name, value=value or b"", removed=value is None)
         for name, value in wanted.items()
         if there.get(name) != value
     ]
@@ -157,7 +157,7 @@ def _put_name(
     plan: Planner,
     parent: int,
     name: bytes,
-    standing: Node | None,
+    existing: Node | None,
     request: control_pb2.PutFile,
     content: feed_pb2.Content | None,
 ) -> None:
@@ -167,13 +167,13 @@ def _put_name(
     number = plan.number_at(first)
     if number is None:
         raise NotFound(f"there is no {shown_path(request.same_file)}")
-    if standing is not None:
-        if standing.number == number:
+    if existing is not None:
+        if existing.number == number:
             return
         if content is None and (node := plan.tree.find(request.same_file, request.owner or None)):
             content = plan.tree.content(node).to_content() if stat.S_ISREG(node.mode) else None
         needed = [expectation_of(number, content)] if content is not None else []
-        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number), *needed)
+        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=existing.number), *needed)
     plan.link(number, parent, name)
 
 
@@ -187,20 +187,20 @@ def _put_folder(plan: Planner, names: list[bytes], request: control_pb2.PutFile)
         change = feed_pb2.SetAttributes(inode=made, mode=request.mode, mtime_nanoseconds=_mtime_ns(request))
         plan.add(set_attributes=change)
         return
-    standing = plan.stored_child(parent, name)
-    if standing is None:
+    existing = plan.stored_child(parent, name)
+    if existing is None:
         _create(plan, parent, name, stat.S_IFDIR, request)
         return
-    plan.same_store(request.path, standing)
-    if not standing.is_directory:
+    plan.same_store(request.path, existing)
+    if not existing.is_directory:
         raise Conflict(f"{shown_path(request.path)} is there and is not a folder", "remove it first")
-    _set_attributes_and_time(plan, standing, request)
+    _set_attributes_and_time(plan, existing, request)
 
 
-def _set_attributes_and_time(plan: Planner, standing: Node, request: control_pb2.PutFile) -> None:
-    _set_attributes(plan, standing, request)
-    if _mtime_ns(request) not in (None, standing.mtime_ns):
-        change = feed_pb2.SetAttributes(inode=standing.number, mtime_nanoseconds=_mtime_ns(request))
+def _set_attributes_and_time(plan: Planner, existing: Node, request: control_pb2.PutFile) -> None:
+    _set_attributes(plan, existing, request)
+    if _mtime_ns(request) not in (None, existing.mtime_ns):
+        change = feed_pb2.SetAttributes(inode=existing.number, mtime_nanoseconds=_mtime_ns(request))
         plan.add(set_attributes=change)
 
 
@@ -208,31 +208,31 @@ def _mtime_ns(request: control_pb2.PutFile) -> int | None:
     return request.mtime_nanoseconds if request.HasField("mtime_nanoseconds") else None
 
 
-def _is_as_asked(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
-    if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(standing.mode):
+def _is_as_asked(plan: Planner, existing: Node, kind: int, request: control_pb2.PutFile) -> bool:
+    if request.mode and stat.S_IMODE(request.mode) != stat.S_IMODE(existing.mode):
         return False
-    return _has_content_and_time(plan, standing, kind, request) and not _xattr_changes(plan, standing, request)
+    return _has_content_and_time(plan, existing, kind, request) and not _xattr_changes(plan, existing, request)
 
 
-def _has_content_and_time(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
-    return standing.mtime_ns == _mtime_ns(request) and _has_content(plan, standing, kind, request)
+def _has_content_and_time(plan: Planner, existing: Node, kind: int, request: control_pb2.PutFile) -> bool:
+    return existing.mtime_ns == _mtime_ns(request) and _has_content(plan, existing, kind, request)
 
 
-def _has_content(plan: Planner, standing: Node, kind: int, request: control_pb2.PutFile) -> bool:
-    if stat.S_IFMT(standing.mode) != kind:
+def _has_content(plan: Planner, existing: Node, kind: int, request: control_pb2.PutFile) -> bool:
+    if stat.S_IFMT(existing.mode) != kind:
         return False
     if kind == stat.S_IFLNK:
-        return standing.symlink_target == request.symlink_target
+        return existing.symlink_target == request.symlink_target
     if kind != stat.S_IFREG:
         return True
-    if request.content.version_id or standing.version_id:
-        return standing.version_id == request.content.version_id
-    content = plan.tree.content(standing)
+    if request.content.version_id or existing.version_id:
+        return existing.version_id == request.content.version_id
+    content = plan.tree.content(existing)
     return isinstance(content, Inline) and content.data == request.content.inline
 
 
-def _check_expected(request: control_pb2.PutFile, standing: Node | None) -> None:
-    found = (standing.number, standing.version_id or b"") if standing is not None else (0, b"")
+def _check_expected(request: control_pb2.PutFile, existing: Node | None) -> None:
+    found = (existing.number, existing.version_id or b"") if existing is not None else (0, b"")
     # inline content has no version: then the inode alone is what was expected
     if found != (request.expected_inode, request.expected_version_id):
         raise Conflict(f"{shown_path(request.path)} was changed elsewhere meanwhile", "look at it and put it again")

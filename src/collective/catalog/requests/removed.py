@@ -18,7 +18,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node, folder_entries
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
-from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named, last_attributes
+from collective.catalog.queries.past_tree import PastTree, had_children, inodes_at, inodes_named, last_attributes
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
@@ -117,11 +117,11 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
         waiting = [(folders[parent], tuple(row))]
         while waiting:
             folder, item = waiting.pop()
-            name, gone, _, _, stored, _, standing = item
+            name, gone, _, _, stored, _, existing = item
             inside = b"/".join(filter(None, [folder, name]))
-            mode = (standing and committed_mode(writer, store, standing)) or 0
-            if asked.startswith(inside + b"/") or (stat.S_ISDIR(mode) and held_names(writer.reader, store, gone)):
-                rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, standing)
+            mode = (existing and committed_mode(writer, store, existing)) or 0
+            if asked.startswith(inside + b"/") or (stat.S_ISDIR(mode) and had_children(writer.reader, store, gone)):
+                rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, existing)
                 waiting += [(inside, tuple(more)) for _, *more in reversed(rows)]
             elif not stat.S_ISLNK(mode) or was_file(stored) or is_removed_folder(stored):
                 yield folder, item  # not a link that only got a new target
@@ -131,12 +131,12 @@ def _gone_rows(
     writer: FeedWriter, store: DataStore, condition: str, folder_now: str, *more: int
 ) -> list[tuple[Any, ...]]:
     """Newest first. Not files whose name another file has now: they are its earlier versions."""
-    standing = f"(SELECT l.inode FROM links l WHERE l.store = g.store AND l.parent = {folder_now} AND l.name = g.name)"
+    existing = f"(SELECT l.inode FROM links l WHERE l.store = g.store AND l.parent = {folder_now} AND l.name = g.name)"
     return writer.database.rows(
-        f"SELECT g.parent, g.name, g.inode, h.replaced_ns, h.actor, h.content, h.size_bytes, {standing}"
-        f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition} AND ({standing} IS NULL"
+        f"SELECT g.parent, g.name, g.inode, h.replaced_ns, h.actor, h.content, h.size_bytes, {existing}"
+        f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition} AND ({existing} IS NULL"
         " OR EXISTS (SELECT 1 FROM gone i WHERE i.store = g.store AND i.parent = g.inode) OR EXISTS"
-        f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {standing} AND (n.mode & 61440) <> 32768))"
+        f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {existing} AND (n.mode & 61440) <> 32768))"
         " ORDER BY g.change DESC LIMIT ?3",
         store.store_number,
         store.feed_id,
@@ -183,7 +183,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         if target.feed_id != plan.store.feed_id:
             raise Conflict("what was removed is restored within its DataStore", "restore it there and copy it")
     try:
-        starts = _stood_at(plan, request, names)
+        starts = _restore_candidates(plan, request, names)
     except NotFound:
         yield from bring_names_alone(plan, names, to_names, request.destination)
         if plan.changes:
@@ -199,17 +199,17 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         if not removals:
             continue
         removals = Spool(removals.folder, (one for one in removals if not one.is_save)) or removals
-        first, planned = _first_of_last_go(removals), len(plan.changes)
+        first, planned = _first_of_last_burst(removals), len(plan.changes)
         yield
-        going = first.change, max(removal.change for removal in removals)
-        restore = _Restore(plan, going, made, copied_at=_last_intact(removals, first) if names != to_names else 0)
+        span = first.change, max(removal.change for removal in removals)
+        restore = _Restore(plan, span, made, copied_at=_last_intact(removals, first) if names != to_names else 0)
         if (top := find_kept(plan, start)) is None:
             continue
         place = to_names if top[0].is_directory else plan.file_place(request.destination, to_names, names[-1])
         yield from restore.bring_tree(top, place)
         if len(plan.changes) > planned:
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
-            yield from bring_second_names(plan, going, restore.brought, since_ns=since_ns, elsewhere=elsewhere)
+            yield from bring_second_names(plan, span, restore.brought, since_ns=since_ns, elsewhere=elsewhere)
             if committed_mode(writer, plan.store, start) is not None:  # it may have lost hard links afterwards
                 yield from bring_names_alone(plan, names, to_names, request.destination, first.at_ns)
                 return
@@ -222,7 +222,9 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         return
     if place is None:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
-        raise NotFound(f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(plan, request))
+        raise NotFound(
+            f"nothing that was removed at {shown_path(request.path)} is kept", _not_found_hint(plan, request)
+        )
     if request.destination:
         raise Conflict(f"{plan.shown(place)} is there already, and is not replaced", "give --as a free name")
     raise Conflict(
@@ -297,10 +299,10 @@ class _Restore:
         plan, (node, content) = self._plan, kept
         if (number := plan.made.get((parent, name))) is not None:
             return number if number in self._made else 0
-        if (standing := plan.child(parent, name)) is not None:
-            if node.number not in self.brought and self._is_restored(kept, standing):
-                self.brought[node.number] = standing.number
-            return standing.number if standing.is_directory and standing.store_id == plan.store.feed_id else 0
+        if (existing := plan.child(parent, name)) is not None:
+            if node.number not in self.brought and self._is_restored(kept, existing):
+                self.brought[node.number] = existing.number
+            return existing.number if existing.is_directory and existing.store_id == plan.store.feed_id else 0
         if not node.is_directory and (content is None or node.number in self.brought):
             plan.link(self.brought.get(node.number) or node.number, parent, name)
             return 0
@@ -309,14 +311,14 @@ class _Restore:
             self._made.add(number)
         return number
 
-    def _is_restored(self, kept: Kept, standing: Node) -> bool:
+    def _is_restored(self, kept: Kept, existing: Node) -> bool:
         """Whether a file is a removed one that came back earlier, perhaps without its other names."""
         node, content = kept
-        is_alike = (standing.mode, standing.mtime_ns) == (node.mode, node.mtime_ns)
-        return is_alike and stat.S_ISREG(node.mode) and self._plan.tree.content(standing).to_content() == content
+        is_alike = (existing.mode, existing.mtime_ns) == (node.mode, node.mtime_ns)
+        return is_alike and stat.S_ISREG(node.mode) and self._plan.tree.content(existing).to_content() == content
 
 
-def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
+def _restore_candidates(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
     """What stands at its path, then what stood there before, the newest first; empty files, which the trash does not
     list, last. Raises: NotFound, Conflict."""
     writer, path = plan.writer, request.path
@@ -324,15 +326,15 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
     for depth, name in enumerate(names, 1):
         found = inodes_named(writer.reader, plan.store, found, name, MAX_AT_ONE_PATH)[:MAX_AT_ONE_PATH]
         if not found:
-            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, request))
-    standing = writer.reader.tree.find(path, request.owner or None)
-    if standing is None or standing.number != found[0] or standing.is_directory:
+            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _not_found_hint(plan, request))
+    existing = writer.reader.tree.find(path, request.owner or None)
+    if existing is None or existing.number != found[0] or existing.is_directory:
         return sorted(found, key=lambda number: _was_empty_file(plan, number))
     others = [
         number
         for number in found
-        if held_names(writer.reader, plan.store, number)
-        or (not stat.S_ISREG(standing.mode) and stat.S_ISREG(last_attributes(writer.reader, plan.store, number).mode))
+        if had_children(writer.reader, plan.store, number)
+        or (not stat.S_ISREG(existing.mode) and stat.S_ISREG(last_attributes(writer.reader, plan.store, number).mode))
     ]
     if not others:
         raise Conflict(
@@ -348,7 +350,7 @@ def _was_empty_file(plan: Planner, number: int) -> bool:
     return any(map(was_file, plan.writer.database.column(query, plan.store.store_number, number)))
 
 
-def _where_else(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
+def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
     """The remedy when nothing was removed at a path: a file manager's trash may hold it, or another DataStore."""
     path = request.path
     trashed = plan.writer.database.row(
@@ -419,7 +421,7 @@ def _last_intact(removals: Sequence[_Removal], first: _Removal) -> int:
     return max(first.change, min((one.change for one in removals if one.change > filled), default=0)) - 1
 
 
-def _first_of_last_go(removals: Sequence[_Removal]) -> _Removal:
+def _first_of_last_burst(removals: Sequence[_Removal]) -> _Removal:
     """The first of those that follow each other up to the last without a pause."""
     changes, times_ns = array("q", (one.change for one in removals)), array("q", (one.at_ns for one in removals))
     ordered = sorted(range(len(removals)), key=changes.__getitem__, reverse=True)

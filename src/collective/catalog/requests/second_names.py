@@ -87,23 +87,23 @@ def bring_names_alone(
     `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
     or a page of names at each step."""
     try:
-        standing = plan.number_at(names) if names else ROOT_NUMBER
+        existing = plan.number_at(names) if names else ROOT_NUMBER
     except (Conflict, NotFound):  # its folder is gone
-        standing = None
+        existing = None
     found: list[feed_pb2.Unlink] = []
-    if standing is None and (to_names or destination.endswith(b"/")):
+    if existing is None and (to_names or destination.endswith(b"/")):
         parents = inodes_at(plan.writer.reader, plan.store, names[:-1])
         if parents and (found := (yield from _removed_names(plan, parents, names[-1]))):
             to_names = plan.file_place(destination, to_names, names[-1])
-    elif standing is not None and names == to_names:
-        found = yield from _removed_names(plan, _folders_in(plan, standing), since_ns=since_ns)
+    elif existing is not None and names == to_names:
+        found = yield from _removed_names(plan, _folders_in(plan, existing), since_ns=since_ns)
     brought: PackedMap[int] = PackedMap()
     for start in range(0, len(found), PAGE_NAMES):
         yield
         with plan.writer.database.change():
             for name in found[start : start + PAGE_NAMES]:
                 parent, free = name.parent, name.name
-                if standing is None:
+                if existing is None:
                     parent, free = plan.restored_directory(to_names[:-1]), to_names[-1]
                 _bring_name(plan, name.inode, parent, free, brought)
 

@@ -89,8 +89,8 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     if not names:
         raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
     parent = plan.restored_directory(names[:-1])
-    standing = plan.child(parent, names[-1]) if not plan.changes else None
-    if standing is None:
+    existing = plan.child(parent, names[-1]) if not plan.changes else None
+    if existing is None:
         kept = last_attributes(plan.writer.reader, plan.store, inode)
         mode = stat.S_IFREG | stat.S_IMODE(kept.mode)
         made = plan.create(
@@ -98,12 +98,12 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
         )
         plan.copy_xattrs(located(plan.store, inode), made)
         return
-    plan.same_store(names[-1], standing)
-    if not stat.S_ISREG(standing.mode):
+    plan.same_store(names[-1], existing)
+    if not stat.S_ISREG(existing.mode):
         raise Conflict(f"{plan.shown(names)} is there and is not a file", "restore it under another name")
     if request.destination.endswith(b"/") and names != own_names:
         raise Conflict(f"{plan.shown(names)} is there already", "give --as a free name, or this one to replace it")
-    plan.set_content(standing, content, mtime_ns)
+    plan.set_content(existing, content, mtime_ns)
 
 
 def _content(

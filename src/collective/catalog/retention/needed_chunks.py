@@ -139,7 +139,7 @@ def may_be_garbage(writer: FeedWriter, found: Garbage, bases: Set[bytes]) -> boo
 def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Version, feed_pb2.Layout]]]:
     """Released versions whose lists are still here: something of them may be on a node."""
     found = []
-    for rows in _portions(writer, "released"):
+    for rows in _version_batches(writer, "released"):
         for store_id, version_id, raw, *_ in rows:
             layout = feed_pb2.Layout.FromString(raw)
             if any(writer.reader.page(name) is not None for name in layout.pages[:1]):
@@ -150,7 +150,7 @@ def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Versi
     return found
 
 
-def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
+def _version_batches(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
     """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, gave it up,
     wrote it)."""
     query = (
@@ -230,7 +230,7 @@ class _Search:
             for store_id, raw in self._writer.database.rows(_RELEASED, version):
                 self._keep(store_id, feed_pb2.Layout.FromString(raw))
         members = self._writer.reader.active_members()
-        for rows in _portions(self._writer, "NOT released"):
+        for rows in _version_batches(self._writer, "NOT released"):
             for store_id, version_id, raw, is_here, is_placed, is_held, is_given_up, is_written_here in rows:
                 if not (is_here or is_placed or is_held or is_given_up or self._pages):
                     continue
@@ -279,7 +279,7 @@ class _Search:
         members = self._writer.reader.active_members()
         of_others: set[bytes] = set()
         before = self._chunks.total_bytes
-        for rows in _portions(self._writer, "TRUE"):
+        for rows in _version_batches(self._writer, "TRUE"):
             for store_id, _, raw, *_ in rows:
                 left, owner = self.left_of(feed_pb2.Layout.FromString(raw)), owners.get(store_id)
                 if owner in suspects or store_id in related:

@@ -9,7 +9,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, stored_head
-from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head, stored_entries
+from collective.catalog.state.stores import add_feed, advance_lamport_clock, note_change, set_head, stored_entries
 from collective.core.errors import Conflict, Corrupt
 from collective.wire import feed_pb2
 
@@ -58,7 +58,7 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
             keep_abandoned(database, entry)
     database.execute("DELETE FROM entries WHERE feed = ?", number)
-    note_stamp(database, head.base_lamport)
+    advance_lamport_clock(database, head.base_lamport)
     note_change(database)
 
 

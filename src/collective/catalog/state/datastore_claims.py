@@ -24,14 +24,14 @@ TAKEN = "another member used that DataStore's id first"
 def claim(database: Database, domain: str, definition: feed_pb2.DataStoreDefinition, own: str) -> str:
     """Note a definition of `domain`; "" or why its id is not that member's. `own` is this home's domain."""
     proven = _is_proven(database, domain, definition)
-    standing = database.row("SELECT owner, path, proven FROM datastore_claims WHERE feed_id = ?", definition.feed_id)
-    if standing is None and domain != own and _is_missed_here(database, definition.feed_id):
+    existing = database.row("SELECT owner, path, proven FROM datastore_claims WHERE feed_id = ?", definition.feed_id)
+    if existing is None and domain != own and _is_missing_own_feed(database, definition.feed_id):
         return TAKEN
-    if standing is not None and standing[0] != domain:
-        if standing[2] or not proven:
+    if existing is not None and existing[0] != domain:
+        if existing[2] or not proven:
             return TAKEN
         _forget(database, definition.feed_id)
-    elif standing is not None and standing[1] == definition.path:
+    elif existing is not None and existing[1] == definition.path:
         return ""
     before_others = domain == own
     newest = database.value("SELECT max(since) FROM datastore_claims WHERE (since < 0) = ?", before_others)
@@ -58,7 +58,7 @@ def _is_proven(database: Database, domain: str, definition: feed_pb2.DataStoreDe
     return bool(feed_id and definition.id_salt) and store_feed_id(feed_id, definition.id_salt) == definition.feed_id
 
 
-def _is_missed_here(database: Database, feed_id: bytes) -> bool:
+def _is_missing_own_feed(database: Database, feed_id: bytes) -> bool:
     """Whether this home wrote the feed, by the heads it kept, and lacks its entries."""
     return database.has("SELECT 1 FROM doubts WHERE feed_id = ?", feed_id) or is_given_up(database, feed_id)
 

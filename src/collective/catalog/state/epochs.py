@@ -44,12 +44,12 @@ def has_place(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bool
     return any(one.id == epoch_id and one.first_seq <= seq <= one.last_seq for one in epochs_of(reader, feed_id))
 
 
-def entry_standing_at(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bytes | None:
+def entry_hash_at(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> bytes | None:
     """The hash of the entry here with that epoch id and seq, None when there is none (or it was dropped)."""
     return reader.entry_hash(feed_id, seq) if has_place(reader, feed_id, epoch_id, seq) else None
 
 
-def is_folded(reader: Reader, header: feed_pb2.Header) -> bool:
+def is_in_snapshot(reader: Reader, header: feed_pb2.Header) -> bool:
     """Whether a snapshot stands here for the place that an entry claims: what stood there was checked when it came."""
     row = reader.database.row("SELECT dropped_seq FROM feeds WHERE feed_id = ?", header.feed_id)
     return row is not None and header.seq <= row[0] and has_place(reader, header.feed_id, header.epoch_id, header.seq)
@@ -99,8 +99,8 @@ def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None
             continue
         if theirs.seq > epoch.last_seq:
             return epoch.last_seq
-        standing = entry_standing_at(reader, feed_id, theirs.epoch_id, theirs.seq)
-        return theirs.seq if standing in (None, theirs.hash) else theirs.seq - 1
+        existing = entry_hash_at(reader, feed_id, theirs.epoch_id, theirs.seq)
+        return theirs.seq if existing in (None, theirs.hash) else theirs.seq - 1
     feed = reader.feed(feed_id)
     for epoch in epochs:
         if epoch.number >= theirs.epoch_number:

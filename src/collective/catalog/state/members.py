@@ -209,7 +209,7 @@ def _wrap(database: Database, domain: str, change: feed_pb2.KeyWrap) -> str:
     return ""
 
 
-def cut_statements(database: Database, feed_id: bytes, epoch_number: int, base_seq: int) -> None:
+def clamp_statements(database: Database, feed_id: bytes, epoch_number: int, base_seq: int) -> None:
     """An epoch opened: statements made in earlier ones reach no further than its base, whichever came first."""
     database.execute(
         "UPDATE holdings SET seq = min(seq, ?) WHERE feed_id = ? AND epoch_number < ?", base_seq, feed_id, epoch_number

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed
 from collective.catalog.entries.entry import parse_entry
-from collective.catalog.state import stores as applying
+from collective.catalog.state import stores
 from collective.catalog.state.snapshot_blocks import TREE_TABLES, check_tree, load_blocks, read_head
 from collective.core.errors import Corrupt, NotFound
 
@@ -95,7 +95,7 @@ def open_stored(database: Database, feed: Feed, tree: int, after_seq: int, last_
     for seq, hash_, raw in database.connection().execute(query, (feed.id, after_seq, last_seq)):
         if (entry := parse_entry(raw)).hash != hash_:
             raise Corrupt(f"the stored entry {seq} of feed {feed.feed_id.hex()[:12]} is broken")
-        if not applying.open_entry(database, tree, entry):
+        if not stores.open_entry(database, tree, entry):
             break
         reached, size_bytes = seq, size_bytes + len(raw)
         if size_bytes >= BYTES_PER_SLICE:
@@ -120,7 +120,7 @@ def show(database: Database, feed: int, tree: int, opened_seq: int) -> None:
     ):
         database.increment("staged")
     database.unfinished_trees.discard(tree)
-    applying.note_joined(database)
+    stores.note_joined(database)
 
 
 def forget(database: Database, tree: int) -> None:

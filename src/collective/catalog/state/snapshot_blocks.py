@@ -22,9 +22,9 @@ from google.protobuf.message import DecodeError
 from collective.catalog.database.connection import Database, open_for_reading
 from collective.catalog.entries.entry import MAX_LAMPORT, MAX_SEQ
 from collective.catalog.queries.reader import Reader
-from collective.catalog.state import stores as applying
+from collective.catalog.state import stores
 from collective.catalog.state.epochs import epochs_of
-from collective.catalog.state.members import cut_statements
+from collective.catalog.state.members import clamp_statements
 from collective.catalog.state.validation import check_layout
 from collective.catalog.tree.operations import MAX_NUMBER, MAX_XATTR_BYTES, ROOT_NUMBER
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
@@ -307,7 +307,7 @@ def stored_head(database: Database, store_id: bytes, base_seq: int) -> feed_pb2.
 def load_public(reader: Reader, number: int, store_id: bytes, base_seq: int) -> None:
     """What the public parts up to the base made, in place of what is there; inside a change."""
     database = reader.database
-    applying.forget_public(database, number, store_id)
+    stores.forget_public(database, number, store_id)
     blocks = stored_blocks(database.connection(), store_id, base_seq, encrypted=False)
     next(blocks, None)
     load_blocks(database, {"feed": number, "feed_id": store_id}, PUBLIC_TABLES, blocks)
@@ -318,4 +318,4 @@ def load_public(reader: Reader, number: int, store_id: bytes, base_seq: int) -> 
         store_id,
     )
     for epoch in epochs_of(reader, store_id)[1:]:
-        cut_statements(database, store_id, epoch.number, epoch.first_seq - 1)
+        clamp_statements(database, store_id, epoch.number, epoch.first_seq - 1)

@@ -19,7 +19,7 @@ from collective.wire import feed_pb2
 APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the newest, and one to recover from until that is copied
 SNAPSHOT_COPIES = 2  # at least: without its snapshot a feed cannot be recovered
-MOST_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
+MAX_LAMPORT_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
 NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
 _ABSORB = "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)"
 
@@ -176,10 +176,10 @@ def note_change(database: Database) -> None:
     database.increment("changes")
 
 
-def note_stamp(database: Database, lamport: int) -> None:
+def advance_lamport_clock(database: Database, lamport: int) -> None:
     """Let this home's Lamport clock follow an entry's stamp, unless that lies far beyond everything seen."""
     statement = "UPDATE meta SET value = max(value, ?1) WHERE key = 'lamport' AND value >= ?1 - ?2"
-    database.execute(statement, lamport, MOST_LEAP)
+    database.execute(statement, lamport, MAX_LAMPORT_LEAP)
 
 
 def open_numbers(database: Database, tree: int, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart) -> None:

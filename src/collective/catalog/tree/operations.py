@@ -181,27 +181,27 @@ class _Rules:
             return
         if inode.is_directory:
             self._not_below(change.to_parent, number)
-        standing = self._tree.target(*new)
+        existing = self._tree.target(*new)
         if change.flags & RENAME_EXCHANGE:
-            if standing is None:
+            if existing is None:
                 raise _SkipError("there is nothing to exchange with")
-            if (other := self._get(standing)).is_directory:
-                self._not_below(change.from_parent, standing)
+            if (other := self._get(existing)).is_directory:
+                self._not_below(change.from_parent, existing)
             self._tree.add_name(*new, number)
-            self._tree.add_name(*old, standing)
-            self._renamed(change, [number, standing], inode.is_directory - other.is_directory, 0)
+            self._tree.add_name(*old, existing)
+            self._renamed(change, [number, existing], inode.is_directory - other.is_directory, 0)
             return
-        if standing == number:
+        if existing == number:
             return  # two names of one file: rename(2) leaves both as they are
-        if standing is not None:
-            if change.flags & RENAME_NO_REPLACE or change.replaced_inode != standing:
+        if existing is not None:
+            if change.flags & RENAME_NO_REPLACE or change.replaced_inode != existing:
                 raise _SkipError("something stands under the new name")
-            if (replaced := self._get(standing)).is_directory != inode.is_directory:
+            if (replaced := self._get(existing)).is_directory != inode.is_directory:
                 raise _SkipError("a directory and a file do not replace each other")
-            self._remove_name(*new, standing, replaced)
+            self._remove_name(*new, existing, replaced)
         self._tree.drop_name(*old)
         self._tree.add_name(*new, number)
-        self._renamed(change, [number], int(inode.is_directory), int(inode.is_directory and standing is not None))
+        self._renamed(change, [number], int(inode.is_directory), int(inode.is_directory and existing is not None))
 
     def _renamed(self, change: feed_pb2.Rename, numbers: list[int], moved: int, replaced: int) -> None:
         """Set the times of the inodes and both folders, after `moved` sub-folders went over and `replaced` vanished."""

@@ -214,7 +214,7 @@ class Overlay:
     def get(self, ino: int) -> Node:
         override = self.nodes.get(ino)
         if override is not None:
-            return self._present(override) or self.standing_again(ino) or self._orphan(ino)
+            return self._present(override) or self.relinked_in_base(ino) or self._orphan(ino)
         try:
             node = self.base.get(ino)
         except NotFound:
@@ -239,7 +239,7 @@ class Overlay:
         is_later = base.ctime_ns > folder.ctime_ns
         return folder._replace(mtime_ns=base.mtime_ns, ctime_ns=base.ctime_ns) if is_later else folder
 
-    def standing_again(self, ino: int) -> Node | None:
+    def relinked_in_base(self, ino: int) -> Node | None:
         """An inode that was removed here, when the base came to give it a name that was not removed here."""
         if not self.places_of(ino):
             return None
@@ -250,7 +250,7 @@ class Overlay:
 
     def _check_not_removed(self, ino: int) -> None:
         override = self.nodes.get(ino)
-        if override is not None and override.node is None and self.standing_again(ino) is None:
+        if override is not None and override.node is None and self.relinked_in_base(ino) is None:
             raise NotFound("there is no such file any more")
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
@@ -377,7 +377,7 @@ class StoreState:
         ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is not None:
-            return override.node or self._overlay.standing_again(ino)
+            return override.node or self._overlay.relinked_in_base(ino)
         try:
             return self._overlay.base.get(ino)
         except NotFound:
@@ -416,7 +416,7 @@ class StoreState:
         if override is None:
             override = self._overlay.nodes[ino] = NodeOverride(ino=ino, _node=self.find(number))
         elif override.node is None:
-            override.node = self._overlay.standing_again(ino)
+            override.node = self._overlay.relinked_in_base(ino)
         self._touch(override)
         return override
 
