@@ -2,9 +2,8 @@
 
     adopt --names, attributes, versions by their ids--> all there --shown in its place, rights given anew--> done
 
-Versions keep their lists of chunks, and the keys that open them. In each, a member that held it already stands first,
-as if it had written it: so it counts as a holder at once, and no byte is sent again. Earlier contents are not taken
-over.
+Versions keep their manifests and keys. Each layout lists an existing holder first, in the writer's place, so that
+member counts as a holder at once and no byte is sent again. Earlier contents are not taken over.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ LATE_NUMBERS = 2 * NUMBER_GAP  # inode numbers left to leases that have not arri
 
 
 def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> Iterator[None]:
-    """Take over a removed member's DataStore, to be shown at `path`; a change at each step. What was interrupted goes
-    on when it is begun again. `now` in seconds since 1970.
+    """Take over a removed member's DataStore, to be shown at `path`; one transaction per step. A repeated call resumes
+    an interrupted adoption. `now` in seconds since 1970.
 
-    Raises: Refused (its owner is a member, no READ), Conflict (adopted already, the path is taken, its rights would
-    count in an own DataStore below the path), Misconfigured (not all of it is here yet).
+    Raises: Refused (its owner is a member, no READ), Conflict (adopted already, the path is taken, its grants would
+    also apply to an own DataStore below the path), Misconfigured (its feed has not fully arrived).
     """
     with writer.database.change():
         new = _resumable_adoption(writer, old) or _begin(writer, old, path, now)
@@ -63,13 +62,14 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         definition.adopted_whole = True
         writer.publish(definition)
         grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
-        want_pages(writer)  # an owner without room needs them to forward what others hold
+        want_pages(writer)  # an owner without free space needs the pages to forward what others hold
 
 
 def check_not_replaced(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
-    """After each pause of an adoption. A tree that was replaced is emptied, and would pass for copied.
+    """Call after each pause of an adoption. A snapshot replaces the old tree and empties it, and an empty tree would
+    look fully copied.
 
-    Raises: Conflict.
+    Raises: Conflict (also if the new DataStore was deleted).
     """
     if writer.reader.store(new.feed_id).is_deleted:
         raise Conflict(f"{path_text(new.path)} was deleted during its adoption")
@@ -105,9 +105,12 @@ def adoptions_of(writer: FeedWriter, old: DataStore) -> list[DataStore]:
 
 
 def release_replaced(writer: FeedWriter) -> Iterator[None]:
-    """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
-    it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
-    What that member still lacks stays: it may have to come from a former holder. A change at each step."""
+    """Release adopted versions in the old DataStore, so that their chunks go when the adopter deletes the files; only
+    if the adopter had DELETE there. One transaction per step.
+
+    Versions that the adopter still lacks stay: it may have to fetch them from a former holder. Pins and read times move
+    to the DataStore that is shown.
+    """
     for successor in writer.reader.datastores():
         if not successor.adopted_whole or (old := writer.reader.find_store(successor.adopts)) is None:
             continue
@@ -129,7 +132,7 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
 
 
 def _resumable_adoption(writer: FeedWriter, old: DataStore) -> DataStore | None:
-    """This home's DataStore that an adoption before began. Raises: Conflict."""
+    """This home's unfinished adoption of `old`, if any. Raises: Conflict (another member adopts it, or it is done)."""
     for store in adoptions_of(writer, old):
         shown = path_text(store.path_before)
         if store.owner != writer.own_domain:
@@ -142,12 +145,12 @@ def _resumable_adoption(writer: FeedWriter, old: DataStore) -> DataStore | None:
 
 
 def _may_have_adopted(writer: FeedWriter, successor: DataStore, old: DataStore) -> bool:
-    """Any member can state that a DataStore adopts another: that counts of those who could read it."""
+    """Any member can claim to have adopted a DataStore. The claim counts only from this home, or a member with READ."""
     return successor.owner == writer.own_domain or writer.reader.could_adopt(successor.owner, old)
 
 
 def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataStore:
-    """The new DataStore, empty, with the settings of the one before."""
+    """Create the new DataStore, empty, with the old one's settings."""
     _check_may_adopt(writer, old, now)
     check_datastore_path(path)
     if any(store.path == path for store in writer.reader.own_datastores()):
@@ -169,7 +172,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
 
 
 def keep_old_keys(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
-    """They decrypt the adopted pages, so the new DataStore's readers get them."""
+    """Add the old DataStore's keys to the new one: its readers need them to decrypt the adopted pages."""
     for key in writer.database.column("SELECT key FROM keys WHERE feed_id = ?", old.feed_id):
         store_keys.keep_key(writer, new.feed_id, key)
 
@@ -205,19 +208,20 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
 
 
 def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[feed_pb2.Grant]:
-    """What the owner before let others do, they may go on doing. What a member passed on still depends on its right."""
+    """The grants that carry over to the new DataStore. One that a member passed on still depends on that member's
+    right."""
     for given in writer.reader.grants(old.feed_id):
         ended = has_expired(given, now)
         is_own = "*" not in given.subject and parse_pattern(given.subject).matches(writer.own.coordinator_address)
         if given.granted_by and parse_address(given.granted_by).domain == old.owner:
             given.granted_by = ""
-        if not (ended or is_own or given.sealed_sub_path):  # … or of a folder that cannot be named here
+        if not (ended or is_own or given.sealed_sub_path):  # sealed: this home cannot decrypt the folder's path
             yield given
 
 
 @dataclass
 class TreeCopier:
-    """Brings the tree of one DataStore into another, by folders; numbers stay, and what is there is passed over."""
+    """Copies one DataStore's tree into another, folder by folder. Inode numbers are kept; what exists is skipped."""
 
     writer: FeedWriter
     old: DataStore
@@ -247,7 +251,7 @@ class TreeCopier:
                 self._append()
 
     def _bring(self, folder: int, name: bytes, number: int, *, is_linked: bool) -> None:
-        """`is_linked`: it is a file with several names."""
+        """Copy one directory entry. `is_linked`: the file has several hard links."""
         database = self.writer.database
         exists = number in self.linked or self._has(number)
         removed_at = database.row("SELECT parent, name FROM gone WHERE store = ? AND inode = ?", self._tree(), number)
@@ -316,13 +320,13 @@ class TreeCopier:
             self._add(creator, "", ctime_ns, set_xattr=xattr)
 
     def _conflict_name(self, name: bytes, number: int, other: int) -> bytes:
-        """The name of an inode whose own name another has taken meanwhile; the same when an adoption is resumed."""
+        """A conflict name for an inode whose name the inode `other` has taken; the same when an adoption is resumed."""
         query = "SELECT ctime_ns FROM inodes WHERE store = ? AND number = ?"
         ctime_ns = self.writer.database.value(query, self.old.store_number, number)
         return conflict_name(name, self.old.owner, ctime_ns, other.to_bytes(8, "little"), digits=10)
 
     def _copy_layout(self, version_id: bytes) -> None:
-        """The version as it is, held by those who hold it."""
+        """Copy a version's layout unchanged, except that it is placed on its present holders and this home."""
         reader, own = self.writer.reader, self.writer.own_domain
         if not version_id or version_id in self.layouts or reader.has_version(self.new.feed_id, version_id):
             return
@@ -335,7 +339,7 @@ class TreeCopier:
         self.layouts[version_id] = layout
 
     def _set_attributes(self, folder: int) -> None:
-        """A folder's own: what came into it has changed its time, and no operation has created the top one."""
+        """Copy a folder's attributes last: filling it has changed its mtime, and no operation creates the root."""
         query = "SELECT mode, uid, gid, mtime_ns, ctime_ns, creator FROM inodes WHERE store = ? AND number = ?"
         before = self.writer.database.row(query, self.old.store_number, folder)
         present = self.writer.database.row(query, self._tree(), folder)
@@ -352,7 +356,7 @@ class TreeCopier:
         self._add(creator, "", ctime_ns, set_attributes=change)
 
     def _add(self, creator: str, actor: str, time_ns: int, **change: object) -> None:
-        """One more operation. What the owner before made counts as this home's, others' files stay theirs."""
+        """Add an operation. The removed owner's files become this home's; other members' files keep their creator."""
         maker = creator if creator and creator != self.old.owner else self.writer.own_domain
         operation = feed_pb2.TreeOperation(
             id=feed_pb2.OperationId(writer=maker, random=new_operation_id()),

@@ -72,12 +72,12 @@ class Catalog:
     async def change(
         self, change: Callable[Concatenate[FeedWriter, P], Result], /, *args: P.args, **kwargs: P.kwargs
     ) -> Result:
-        """Make a change on the one writer thread, and wake who waits for it."""
+        """Make a change on the one writer thread, then wake the waiters."""
         try:
             return await self.write(partial(change, self.writer, *args, **kwargs))
         finally:
             self.notifier.notify()
 
     def close(self) -> None:
-        """Nothing may be asked afterwards."""
+        """Close the database; later queries fail."""
         self.database.close()

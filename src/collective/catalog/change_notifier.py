@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from collective.core.full_seconds import up_to
 
-LONGEST_IDLE_SECONDS = 4.0  # what only time brings (a retry, a member that is back) waits no longer
-SHARED_SECONDS = 0.02  # the pauses of an idle home end together; all who look then share one reading of the counter
+LONGEST_IDLE_SECONDS = 4.0  # the longest delay of work that no change triggers: a retry, a returning member
+SHARED_SECONDS = 0.02  # an idle home's timers expire together; the woken tasks share one read of the counter
 
 
 class ChangeNotifier:
@@ -51,8 +51,8 @@ class ChangeNotifier:
                     await self._notified.wait()
 
     def _current_counter(self) -> int:
-        """The counter, read once for all whom one notification or moment woke. A change that it misses is notified of
-        after this."""
+        """The counter, read once for all waiters that one notification or timer woke. A change that this value misses
+        causes another notification."""
         now = asyncio.get_running_loop().time()
         if self._last_read[0] != self._notifications or now >= self._shared_until:
             self._last_read = (self._notifications, self._counter())
@@ -60,10 +60,11 @@ class ChangeNotifier:
         return self._last_read[1]
 
     async def rounds(self, look: Callable[[], Awaitable[None]], *, idle_seconds: float, rest_seconds: float) -> None:
-        """`look` for ever: when the catalogue moved since the last look began, else `idle_seconds` after it.
+        """Call `look` in a loop: again as soon as the catalogue has changed since the last call began, else after
+        `idle_seconds`.
 
-        While nothing moves that time doubles, up to `LONGEST_IDLE_SECONDS`. `rest_seconds` or more lie between two
-        looks. Ends by cancellation, or with what `look` raises.
+        While nothing changes that delay doubles, up to `LONGEST_IDLE_SECONDS`. Calls are at least `rest_seconds` apart.
+        Ends by cancellation, or with what `look` raises.
         """
         idle, loop = idle_seconds, asyncio.get_running_loop()
         while True:

@@ -1,8 +1,8 @@
-"""Which chunks a member may name in a content without sending them.
+"""Which chunks a member may refer to in a new version without sending them.
 
-Who names a chunk that lies here gets a copy that he can open. So it has to be his already: he sent it, he shows that he
-has it, or a content lists it that he may read in the same DataStore, or in one of his own. Keys differ by DataStore, so
-an honest home names no other. A chunk belongs to the DataStore that listed it here first, whoever names it later.
+A member that refers to a chunk stored here can get a copy of it. So it must have access already: it sent the chunk,
+proves that it has it, may read the same DataStore, or owns the DataStore that lists the chunk. Keys differ by
+DataStore, so an honest home refers to no other chunk. A chunk belongs to the first DataStore that listed it here.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ NOTHING = (0, b"", b"")
 
 
 class ChunkOrigins:
-    """Read from the lists of chunks when it is first asked, then kept up to date: 17 bytes of memory a chunk, 42 MB for
-    20 TB. Thread-safe."""
+    """An index from chunk to DataStore, built from the manifests on first use and then kept up to date: 17 bytes of
+    memory a chunk, 42 MB for 20 TB. Thread-safe."""
 
     def __init__(self, writer: FeedWriter) -> None:
         self._writer = writer
@@ -33,16 +33,16 @@ class ChunkOrigins:
     def _clear(self) -> None:
         self._last = NOTHING  # of `versions`: rowid and key
         self._table.execute("DROP TABLE IF EXISTS origins")
-        # the first eight bytes of an id tell them apart: who is mistaken for another is asked to show what he has
+        # keyed by the first eight bytes of an id: after a collision the member is asked to prove that it has the chunk
         self._table.execute("CREATE TABLE origins (chunk INTEGER PRIMARY KEY, store INTEGER NOT NULL)")
 
     def read_on(self) -> bool:
-        """Read the next versions that this home wrote, or ever said it holds; whether there may be more. To be repeated
-        before `foreign`."""
+        """Index the next versions that this home wrote or ever stated; whether there may be more. Repeat until False
+        before calling `foreign`."""
         with self._lock:
             last = self._writer.database.row("SELECT feed_id, version_id FROM versions WHERE rowid = ?", self._last[0])
             if self._last != NOTHING and last != self._last[1:]:
-                self._clear()  # rows were taken back, and their numbers may be given anew
+                self._clear()  # rows were rolled back, and their rowids may be reused
             rows = self._writer.database.rows(
                 "SELECT v.rowid, v.feed_id, v.version_id, v.layout, v.writer = ?1 OR EXISTS (SELECT 1"
                 " FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1 AND s.version_id = v.version_id)"
@@ -58,7 +58,7 @@ class ChunkOrigins:
             return len(rows) == VERSIONS_AT_ONCE
 
     def note(self, store_id: bytes, chunk_ids: Iterable[bytes]) -> None:
-        """A content that lists them is here now."""
+        """Index the chunks of a version that has just arrived."""
         with self._lock:
             self._add(store_id, chunk_ids)
 
@@ -71,8 +71,8 @@ class ChunkOrigins:
         )
 
     def foreign(self, member: str, store_id: bytes, chunk_ids: Iterable[bytes], sent: Container[bytes]) -> set[bytes]:
-        """Those of these chunks that a member may not name in a content of a DataStore unless he has them. `sent`: what
-        others sent here lately; it may be listed by nothing yet."""
+        """The chunks that a member may use in a DataStore only after proving that it has them. `sent`: chunks that
+        others sent here recently, which no version may list yet."""
         with self._lock:
             query = "SELECT store FROM origins WHERE chunk = ?"
             found = {id_: self._table.execute(query, (_key(id_),)).fetchone() for id_ in chunk_ids}
@@ -87,8 +87,8 @@ class ChunkOrigins:
             return reader.may_read(member, store_id, now)
         owners = {store.feed_id: store.owner for store in reader.datastores()}
         if owners.get(origin) == member:
-            return True  # he made a folder of it a DataStore
-        # who takes over what a removed member left goes on with the same chunks
+            return True  # the member made one of its folders a DataStore
+        # the adopter of a removed member's DataStore keeps using its chunks
         return owners.get(origin) not in reader.active_members()
 
 

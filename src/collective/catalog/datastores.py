@@ -35,8 +35,8 @@ from collective.wire import control_pb2, feed_pb2
 KEY_BYTES = 32
 DEFAULT_REPLICAS = {feed_pb2.MEDIA: 2, feed_pb2.HYBRID: 2, feed_pb2.BACKUP: 3}
 ID_SALT_BYTES = 32
-FULL_SHARE = 0.95  # of what a member offers: hosts of new copies are looked for elsewhere before nothing fits
-MIN_HOSTS = 2  # with room for copies or not, so that names survive like bytes
+FULL_SHARE = 0.95  # of a member's offered capacity: other hosts are chosen before it is completely full
+MIN_HOSTS = 2  # even without free space, so that metadata is as redundant as contents
 MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 
 
@@ -53,10 +53,10 @@ def create_datastore(
 def configure_datastore(
     writer: FeedWriter, settings: control_pb2.CreateDataStoreRequest, in_place_of: DataStore | None = None
 ) -> DataStore:
-    """Make a DataStore at the path, or apply the settings given to one's own that is there.
+    """Create a DataStore at the path, or apply the given settings to the own DataStore that is there.
 
-    Strategy and replicas of a new one default by the path's name. `in_place_of`: the own DataStore in which a folder
-    stands there; it gives the defaults, and who follows that one follows this one too.
+    A new one's default strategy and replicas depend on the path. `in_place_of`: the own DataStore that has a folder at
+    this path; the new one inherits its defaults and hosts.
     Raises: Refused, Conflict (the path is taken).
     """
     path = settings.path
@@ -92,7 +92,8 @@ def begin_feed(
 ) -> DataStore:
     """Make a DataStore as defined, with an id, a key, hosts and inode numbers of its own; inside a change.
 
-    `more_hosts`: who follows it besides. `first_number`: from which on inodes made here are numbered. Raises: Refused.
+    `more_hosts`: hosts besides the chosen ones. `first_number`: the first inode number that this home uses. Raises:
+    Refused.
     """
     withdraw_orphaned_grants(writer)
     salt, key = os.urandom(ID_SALT_BYTES), os.urandom(KEY_BYTES)
@@ -122,10 +123,9 @@ def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
 
 
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
-    """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
-    `check_free`.
+    """Move an own DataStore to another path, with its grants. `may_move` as in `check_free`.
 
-    Raises: NotFound, Refused, Conflict (the path is taken, or the rights would count in another DataStore below it).
+    Raises: NotFound, Refused, Conflict (the path is taken, or the grants would also apply to a DataStore below it).
     """
     check_datastore_path(new_path)
     with writer.database.change():
@@ -143,14 +143,15 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
             definition.metadata[MADE_AT] = path_text(path)
         moved = replace(store, path=new_path)
         _check_no_invite_leaks(writer, store, new_path)
-        withdraw_orphaned_grants(writer)  # what lies at the new path
+        withdraw_orphaned_grants(writer)  # stale grants at the new path
         writer.publish(*grants_following(writer, store, moved), definition)
-        withdraw_orphaned_grants(writer, were_moved=True)  # what was above this one alone
+        withdraw_orphaned_grants(writer, were_moved=True)  # grants above the old path that covered no other DataStore
         return writer.reader.store(store.feed_id)
 
 
 def _check_no_invite_leaks(writer: FeedWriter, store: DataStore, new_path: bytes) -> None:
-    """An invite's grants are written where their DataStore stands by then. Raises: Conflict."""
+    """An invite's grants are written at the path that the DataStore has by then, and would also apply to the DataStores
+    below it. Raises: Conflict."""
     below = [one.path for one in live_datastores(writer) if path_covers(new_path, one.path)]
     opened = [path for path in below if not path_covers(store.path_before, path)]
     if opened and is_promised(writer, store):
@@ -161,8 +162,10 @@ def _check_no_invite_leaks(writer: FeedWriter, store: DataStore, new_path: bytes
 
 
 def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
-    """A DataStore hides nothing that is there already. Raises: Conflict, also where other members' DataStores would
-    show elsewhere at this home, unless that was agreed to (`may_move`)."""
+    """Check that a new DataStore at this path would hide nothing.
+
+    Raises: Conflict; without `may_move` also if this home would have to show others' DataStores at another path.
+    """
     moved = moved_aside(writer, path)
     if moved and not may_move:
         places = ", ".join(
@@ -205,8 +208,11 @@ def moved_aside(writer: FeedWriter, path: bytes) -> list[tuple[str, bytes, bytes
 
 
 def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
-    """Copies go to hosts alone, so members with room for some come first; the others can pass the history on.
-    A host that is gone stays one, since it may return, and the next member is added."""
+    """The hosts of a DataStore. Only hosts get copies, so members with free space come first; the others can still
+    relay the feed.
+
+    A host that is gone stays one, since it may return, and the next member is added.
+    """
     left_out = {writer.own_domain, *awaiting_confirmation(writer.reader)}
     hosts = _best_hosts(writer, feed_id, replicas, left_out)
     if hosts & writer.gone_members:
@@ -227,7 +233,7 @@ def _best_hosts(writer: FeedWriter, feed_id: bytes, replicas: int, left_out: set
 
 
 def _host_score(writer: FeedWriter, member: Member) -> int:
-    """3: has room for copies; 2: is full; 1: has no storage for others; 0: has never connected."""
+    """3: has free space for copies; 2: is full; 1: has no storage for others; 0: has never connected."""
     if member.record is None:
         return 0
     offered = min(member.record.pledge_bytes, sum(node.capacity_bytes for node in member.record.nodes))
@@ -237,7 +243,7 @@ def _host_score(writer: FeedWriter, member: Member) -> int:
 
 
 def definition_of(writer: FeedWriter, store_id: bytes) -> feed_pb2.DataStoreDefinition:
-    """As its owner signed it last."""
+    """The latest definition that the owner signed."""
     raw = writer.database.value("SELECT definition FROM datastores WHERE feed_id = ?", store_id)
     return feed_pb2.DataStoreDefinition.FromString(raw)
 
@@ -387,8 +393,8 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
 
 
 def _hosts_for_deletion(writer: FeedWriter, store: DataStore, chosen: list[str]) -> set[str]:
-    """Hosts that stay beside the chosen ones, since the feed alone says when their copies may go: those that have or
-    await copies, or may have missed the release of their last. None is added: a host also gets new copies."""
+    """Former hosts that have to stay, since only the feed tells them when to delete: they hold or await copies, or may
+    have missed the release of their last. Never adds a member, because a host also gets new copies."""
     reader, feed_id = writer.reader, store.feed_id
     others = {*store.hosts}.difference(chosen).intersection(reader.active_domains())
     if not others or not has_versions(writer, feed_id):

@@ -26,7 +26,7 @@ def delete_datastore(writer: FeedWriter, path: bytes) -> DataStore:
 
 
 def bring_datastore_back(writer: FeedWriter, path: bytes) -> DataStore:
-    """Show the own DataStore again that was deleted at a path last. Raises: NotFound, Conflict (the path is taken)."""
+    """Undelete the own DataStore last deleted at a path. Raises: NotFound, Conflict (the path is taken)."""
     with writer.database.change():
         deleted = [one for one in writer.reader.own_datastores() if one.path == _hidden(one.feed_id, path)]
         if not deleted:

@@ -19,7 +19,7 @@ def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> Non
 
 
 def find_enrolment(reader: Reader, id_: bytes) -> Invitation | None:
-    """The code with that id; who used it stands as its guest."""
+    """The code with that id. Once it is used, `guests` has the machine's name."""
     row = reader.database.row("SELECT invite, public_key FROM enrolments WHERE id = ?", id_)
     if row is None:
         return None

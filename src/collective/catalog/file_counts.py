@@ -66,7 +66,7 @@ _IN_PART = (
     " LEFT JOIN missing_copies m ON m.domain = p.domain AND m.feed_id = p.feed_id AND m.seq = v.seq"
     " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND p.version_id BETWEEN ?3 AND ?4 GROUP BY p.version_id"
 )
-# these by part and `ReplicaSet` in a tree (?2), with their totals. A released version can stay in the history
+# those versions by part and `ReplicaSet` in a tree (?2), with totals. A released version can stay in the history
 # for a while. LIMIT keeps SQLite from counting a version's files three times. Without `tree` the files of all trees are
 # counted, by an index alone: five times faster
 _VERSIONS = (
@@ -78,7 +78,7 @@ _VERSIONS = (
     " FROM ({held}) LIMIT -1) GROUP BY 1, 2, 3, 4"
 )
 _WITH_VERSIONS = "SELECT count(version_id) FROM inodes WHERE store = ?1"
-# regular files: how many, their bytes, and when the newest one was changed that lies in the history itself
+# regular files: how many, their bytes, and the newest ctime of those with inline content
 _INODES = (
     f"SELECT number >> {INODES_SHIFT} AS part, count(*), total(size_bytes),"
     " max(CASE WHEN version_id IS NULL AND size_bytes > 0 AND ctime_ns < {until} THEN ctime_ns END)"
@@ -91,8 +91,8 @@ _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 
 class ReplicaSet(NamedTuple):
-    """The domains of the members that hold a version, and of those that are to and do not. `is_live`: a file has it, or
-    had it and can have it again."""
+    """The members that hold a version, and those that are assigned it and lack it. `is_live`: it is a file's present
+    content, or a restorable earlier one."""
 
     holders: frozenset[str]
     lacking: frozenset[str]
@@ -101,8 +101,9 @@ class ReplicaSet(NamedTuple):
 
 @dataclass(slots=True)
 class ReplicaSetTotals:
-    """The versions with one `ReplicaSet`, and their plain bytes if a member lacks them; `files` that have one of them
-    now; when the newest of these was changed (nanoseconds since 1970, None: not asked for, or no file)."""
+    """Totals of the versions with one `ReplicaSet`. `lacking_bytes`: their plain bytes, if a member lacks them.
+    `files`: how many files have one of them now. `newest_ns`: those files' latest ctime; None if not asked for, or no
+    file."""
 
     versions: int = 0
     lacking_bytes: int = 0
@@ -120,8 +121,8 @@ class StoreCounts:
     newest_small_ns: int | None
 
     def versions_with_fewer(self, copies: int, members: Iterable[str]) -> int:
-        """Live versions that fewer than so many of these members hold. What no home has any more counts only while a
-        file has it: for a removed file or an earlier version nothing can be done."""
+        """How many live versions have fewer than `copies` holders among these members. A version without any holder
+        counts only while a file has it: nothing can be done about a lost earlier version."""
         asked = frozenset(members)
         return sum(
             group.versions if replicas.holders else min(group.versions, group.files)
@@ -144,8 +145,9 @@ class StoreCounts:
         return dict(found)
 
     def newest_complete(self, copies: int, members: Iterable[str]) -> float | None:
-        """When the newest file was changed that these members hold so often, in seconds since 1970 by its writer's
-        clock; None: there is none. Small files lie in the history itself, which every reader has."""
+        """The ctime of the newest file that at least `copies` of these members hold, in seconds since 1970 by its
+        writer's clock; None if there is none. Inline files always count: they are in the feed, which every reader
+        has."""
         asked = frozenset(members)
         complete = [group.newest_ns for key, group in self.copies.items() if len(key.holders & asked) >= copies]
         newest = _newest([self.newest_small_ns, *complete])
@@ -169,7 +171,8 @@ class _CachedCounts:
 
 
 def counted_until_ns(now: float) -> int:
-    """A file dated this late is not the newest backup: it might stay that for years. One to two hours after `now`."""
+    """One to two hours after `now`. A file dated later does not count as the newest backup: a wrong date would hide the
+    true one for years."""
     return (int(now) // 3600 + 2) * 3600 * 10**9
 
 
@@ -197,7 +200,7 @@ class FileCounts:
                 for owner, part in self._changing.copy():  # readers see a commit before `_committed` is called
                     self._touched[owner].add(part)
                 in_store, in_tree = self._touched.pop(store_id, set()), self._touched.pop(tree, set())
-            known = self._known.pop(store_id, None)  # and back when nothing failed
+            known = self._known.pop(store_id, None)  # put back unless the count fails
             until_ns = counted_until_ns(self._clock.wall())
             if known is not None and not self._move_limit(known, until_ns):
                 known = None
@@ -250,13 +253,14 @@ class FileCounts:
     # ------------------------------------------------------------ counting
 
     def _move_limit(self, known: _CachedCounts, until_ns: int) -> bool:
-        """Whether what was counted holds with this limit too: no file is dated between the two."""
+        """Set a new `until_ns`; whether the cached counts stay valid, because no file is dated between the two
+        limits."""
         between = sorted((known.until_ns, until_ns))
         is_moved, known.until_ns = known.until_ns != until_ns, until_ns
         return not (is_moved and known.with_times and self._database.has(_DATED_BETWEEN, known.tree, *between))
 
     def _count_versions(self, store_id: bytes, known: _CachedCounts, parts: Collection[bytes | int] | None) -> None:
-        """Those parts anew; None: all."""
+        """Recount these parts; None: all."""
         values = (store_id, known.tree)
         when = _NEWEST.format(known.until_ns) if known.with_times else "NULL"
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.versions) // 8):

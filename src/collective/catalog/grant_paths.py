@@ -1,7 +1,7 @@
 """Keeps grants at the paths of their DataStores.
 
-Homes of every version judge a grant by its path alone, so one that is left behind counts for whatever stands there
-next. The owner therefore moves grants with ordinary operations, in the transaction that moves their DataStore; a
+Every release evaluates a grant by its path alone, so a grant that is left behind applies to the next DataStore at that
+path. The owner therefore moves grants with ordinary operations, in the transaction that moves their DataStore; a
 deletion is a move to a hidden path. DataStores below the old path keep their rights, by grants of their own.
 """
 
@@ -44,7 +44,7 @@ def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> 
             changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))  # it would outlast a revocation above
         elif grant.path == store.path:
             changes += _copies_below(grant, others)
-            following.append(_copy_for(grant, moved, grant.id))  # a withdrawal that returns after a loss finds it
+            following.append(_copy_for(grant, moved, grant.id))  # same id: a replayed withdrawal still applies
         elif not path_covers(grant.path, moved.path):
             following.append(_copy_for(grant, moved))
     check_no_rights_leak(writer, following, moved.path, store.feed_id)
@@ -78,9 +78,9 @@ def withdraw_orphaned_grants(writer: FeedWriter, *, were_moved: bool = False) ->
 
 
 def check_no_rights_leak(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], path: bytes, store_id: bytes) -> None:
-    """Grants that come to `path` with a DataStore count in all others below it.
+    """Grants that move to `path` with a DataStore also apply to all DataStores below that path.
 
-    Raises: Conflict where that gives anybody more than before.
+    Raises: Conflict if a subject would gain a right there.
     """
     below = [one for one in live_datastores(writer) if one.feed_id != store_id and path_covers(path, one.path)]
     existing = writer.reader.grants_of(writer.own_domain)

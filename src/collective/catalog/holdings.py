@@ -16,13 +16,13 @@ from collective.core.errors import NotFound
 from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
-EXCEPTIONS_INLINE = 64  # in the form for readers that know no names
+EXCEPTIONS_INLINE = 64  # in a statement's legacy form, for releases that do not read version ids
 NAMES_PER_STATEMENT = 16_384  # 300 KiB of an entry
-BROKEN_NAMED = 256  # in that form, of what this home wrote: each statement repeats them
-MISSING_SEARCHED = 4096  # for the exceptions of that form while no member reads it: 7 ms for each statement
+BROKEN_NAMED = 256  # lost versions of this home's writing that the legacy form lists: each statement repeats them
+MISSING_SEARCHED = 4096  # rows searched for exceptions while no member needs the legacy form: 7 ms a statement
 LOST_PER_QUERY = 1024  # a repair keeps so many in memory for each holder
 ANY_NUMBER = 1 << 30  # of copies
-FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
+FIRST_HOSTS = 2  # at least so many hosts acknowledge new entries promptly
 STATEMENT_SECONDS = 1.0  # between two statements about a DataStore: each is an entry here and a commit everywhere …
 FURTHER_SECONDS = 10.0  # … and at those hosts for which no writer waits
 
@@ -34,7 +34,7 @@ LIVE = (
     " AND v.version_id IN (s.public_version, s.sealed_version)))"
 )
 SNAPSHOT_VERSIONS = "SELECT public_version FROM snapshots UNION ALL SELECT sealed_version FROM snapshots"
-# whether this home (?1) says that a version v is whole here; who wrote it says so by the entry (docs/protocol/feeds.md)
+# whether this home (?1) states that it holds a version v; its writer does so implicitly (docs/protocol/feeds.md)
 STATED_HERE = (
     "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
     " AND s.version_id = v.version_id), v.writer = ?1)"
@@ -54,8 +54,8 @@ PLACED_HERE = (
 _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )
-# versions that are to be here (home ?1) and were lost: in own DataStores found among what is missing here, which is
-# little however many files left; in those of others, where all may still be to come, among what was stated as lost.
+# Lost versions that are placed on this home (?1). In own DataStores the search starts from the missing copies, which
+# are few even after overflow. In others', where all may still be missing, it starts from those stated as lost.
 _LOST_IF = (
     "(SELECT m.feed_id, m.version_id FROM datastores o CROSS JOIN missing_copies m ON m.domain = ?1"
     " AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS ({})"
@@ -66,12 +66,12 @@ _LOST_IF = (
     " CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
 )
-# for each statement, on the writer thread: a tenth of the time of `_LOST_HERE` while many files wait for room
+# for each statement, on the writer thread: a tenth of the time of `_LOST_HERE` while many files wait for space
 _STATED_LOST_HERE = _LOST_IF.format(
     "SELECT 1 FROM stated_copies s WHERE s.feed_id = m.feed_id AND s.domain = ?1 AND s.version_id = m.version_id"
     " AND s.held = 0"
 )
-# What a third home got while the owner had no room counts as lost at the owner: its writer may be gone by now.
+# A version that a third home got while the owner was full counts as lost at the owner: its writer may be gone by now.
 _COUNTS_AS_LOST = (
     "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
@@ -127,13 +127,12 @@ def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
 
 
 def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float], away: Set[str] = frozenset()) -> bool:
-    """State anew up to which entry this home has the hosted feeds, where the last statement is behind; whether anything
-    was stated.
+    """Acknowledge new entries of the hosted feeds with a new statement; whether anything was stated.
 
-    `stated_at` has the monotonic time of each DataStore's last statement, and is updated: a stream of changes is stated
-    in portions. The next hosts stand in for those that are `away`.
-    After an epoch of the own feed opened, or where versions were not stated by name yet, everything held is compared
-    with the statements.
+    `stated_at` has the monotonic time of each DataStore's last statement, and is updated: a stream of changes is
+    acknowledged in batches. The next hosts stand in for those that are `away`.
+    After a new epoch of the member feed, or an upgrade from the legacy form, all held versions are compared with the
+    statements.
     """
     if not writer.may_publish():
         return False
@@ -166,7 +165,8 @@ def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float], away: Se
 
 
 def _statement_interval(writer: FeedWriter, store: DataStore, away: Set[str]) -> float:
-    """Writers wait for the first hosts, as many as copies are asked for; in a backup at each fsync."""
+    """The least time between two statements. It is short at the first hosts (one for each replica), since writers wait
+    for them; in a backup DataStore at each fsync."""
     hosts = writer.choose_hosts(store.feed_id, store.replicas, [one for one in store.hosts if one not in away])
     if writer.own_domain not in hosts[: max(FIRST_HOSTS, store.replicas)]:
         return FURTHER_SECONDS
@@ -174,7 +174,7 @@ def _statement_interval(writer: FeedWriter, store: DataStore, away: Set[str]) ->
 
 
 def _statement_differences(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:
-    """(held here and not stated, stated and not held here): after the own feed went back to an earlier entry."""
+    """(held here and not stated, stated and not held here). These differ after a rollback of the member feed."""
     gained = writer.database.column(
         "SELECT h.version_id FROM held h LEFT JOIN stated_copies s ON s.feed_id = h.feed_id AND s.domain = ?"
         " AND s.version_id = h.version_id WHERE h.feed_id = ? AND s.held IS NOT 1",
@@ -201,7 +201,7 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
         "SELECT by_name, epoch_number, followed_seq FROM holdings WHERE feed_id = ? AND domain = ?", *key
     )
     new, gone = set(gained), set(lost)
-    if existing is None or not existing[0]:  # the first by name begins anew
+    if existing is None or not existing[0]:  # the first statement by version id replaces all earlier ones
         new |= set(writer.database.column("SELECT version_id FROM held WHERE feed_id = ?", store_id))
         gone |= _written_and_lost(writer, store_id) - new
     else:
@@ -234,13 +234,13 @@ def _is_stated(writer: FeedWriter, store_id: bytes, version: bytes) -> bool:
 
 
 def _written_and_lost(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
-    """Versions that this home wrote, is to hold, and stated as lost; `limit`: as many as that at most."""
+    """Up to `limit` versions that this home wrote, is to hold, and stated as lost."""
     query = f"SELECT l.version_id FROM {_STATED_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
     return set(writer.database.column(query, writer.own_domain, store_id, limit))
 
 
 def _none_needs_legacy_form(writer: FeedWriter) -> bool:
-    """Whether no member depends on the form without names."""
+    """Whether every member reads statements that list version ids."""
     naming = {writer.own_domain, *writer.database.column("SELECT domain FROM holdings WHERE by_name")}
     return all(one.is_current or one.domain in naming for one in writer.reader.active_members().values())
 
@@ -248,10 +248,10 @@ def _none_needs_legacy_form(writer: FeedWriter) -> bool:
 def _add_legacy_form(
     writer: FeedWriter, holding: feed_pb2.Holding, head: feed_pb2.Position, new: Set[bytes], gone: Set[bytes]
 ) -> None:
-    """The statement in the form for readers that know no names: all that is placed here up to a head, with exceptions.
+    """Add the form for releases that do not read version ids: "all that is placed here up to this head, except …".
 
-    With more exceptions than fit, the head is the last one before them: true, and it grows as they arrive. What this
-    home wrote counts whatever the head; of it the first broken versions are exceptions.
+    If there are too many exceptions, the head is set before them, and advances as copies arrive. Versions that this
+    home wrote count regardless of the head, so up to `BROKEN_NAMED` lost ones are listed as exceptions.
     """
     broken = sorted((_written_and_lost(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
     key = writer.own_domain, holding.feed_id
@@ -325,10 +325,12 @@ _TO_FETCH = f"FROM {_LOST_HERE} {_WHERE_WANTED}"
 def versions_lost(
     writer: FeedWriter, holder: str | None = None, away: Set[str] = frozenset()
 ) -> Iterator[tuple[bytes, bytes]]:
-    """(store, version) that are to be here, are not whole, and are wanted from other holders: what this home wrote, and
-    in its own DataStores what the writer does not send: lost or unnamed there, or the writer is `away`.
+    """(store, version) that this home has lost and has to fetch itself: what it wrote, and in own DataStores what the
+    writer will not send, because the writer lacks it or is `away`, or no file refers to it.
+
     `holder`: only what that member holds; "": what none holds. The DataStore that lacks the fewest bytes comes first:
-    documents do not wait for films. Not for event loops."""
+    documents do not wait for films. Not for event loops.
+    """
     query = (
         "SELECT m.feed_id, m.seq, m.version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id)"
         f" {_WHERE_WANTED} AND m.domain = ?1 AND m.feed_id = ?4 AND (m.seq, m.version_id) > (?5, ?6)"
@@ -363,7 +365,8 @@ def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[
 
 
 def members_lacking_copies(writer: FeedWriter) -> dict[str, list[bytes]]:
-    """By other member, the DataStores, this home's or its own, of which it lacks something; perhaps nothing to send."""
+    """For each other member, the DataStores (this home's or that member's) in which it lacks copies. This home may have
+    none of them to send."""
     lacking: dict[str, list[bytes]] = {}
     for member, store_id in writer.database.rows(
         "SELECT o.domain, d.feed_id FROM members o CROSS JOIN datastores d WHERE o.domain <> ?1 AND NOT o.removed"
@@ -397,11 +400,12 @@ def missing_copies(
     most_bytes: int | None = None,
     room_bytes: float = math.inf,
 ) -> tuple[list[MissingCopy], int]:
-    """What this home has to send to a member, past a number in its list for a DataStore, of versions in a range of
-    sizes; and up to which number it looked.
+    """Up to `limit` copies that this home has to send to a member, in a range of sizes and past the number `after` in
+    the member's list for a DataStore; and the last number examined.
 
-    Of own DataStores what is whole here, and what lies at others and is not to be here or is larger than `room_bytes`;
-    of what this home wrote into another member's, to the owner, who sends it on.
+    In own DataStores: versions that this home holds, and those that it forwards from other holders because they are not
+    placed here or exceed `room_bytes`. In the member's DataStores: versions that this home wrote; the owner sends them
+    on.
     """
     query = "SELECT coalesce(max(number), 0) FROM missing_copies WHERE domain = ? AND feed_id = ?"
     if (last := writer.database.value(query, member, store_id)) <= after:
@@ -439,8 +443,8 @@ def missing_copies_numbered(
 
 
 def lost_before_copied(writer: FeedWriter, member: str, oldest: int) -> list[MissingCopy]:
-    """Versions that this home was to send to a member and has lost, and that no other home holds; of each DataStore
-    among so many of the oldest that the member lacks."""
+    """Versions that this home wrote and lost before a member got them, and that no other home holds. Examines the
+    `oldest` copies that the member lacks in each DataStore."""
     rows = writer.database.rows(
         "SELECT w.number, v.feed_id, v.version_id, v.size_bytes FROM datastores d CROSS JOIN feeds f USING (feed_id)"
         " CROSS JOIN missing_copies w ON w.number IN (SELECT number FROM missing_copies WHERE domain = ?2"
@@ -481,12 +485,13 @@ def versions_off_target(
     gone: Set[str] = frozenset(),
     full: Set[str] = frozenset(),
 ) -> list[tuple[bytes, int, list[str]]]:
-    """Live versions of an own DataStore on fewer members than asked for, and than there are, or `with_surplus` on more;
-    by id past `after`. What another member wrote is on two at least, and so is a snapshot.
+    """Live versions of an own DataStore that are under-replicated, or `with_surplus` also over-replicated; by id past
+    `after`. Each with its plain bytes and the members that it is placed on, in order, without removed ones.
 
-    Each with its plain bytes and the members that it is placed on, in order. Removed ones do not count, nor those that
-    are `gone`, which are listed, and of those that are `full` only what they hold. A copy that lacked bytes does not.
-    What another member lacks and is too `full` for is surplus once enough others count.
+    The target is the DataStore's replicas, for a snapshot at least two, and at most the number of members. Two copies
+    of a version that another member wrote are never surplus. Placements do not count on members that are removed or
+    `gone`, on `full` members that lack the copy, or where the copy failed a challenge. A placement that another, `full`
+    member lacks is surplus once enough others count.
     """
     replicas = writer.reader.store(store_id).replicas
     members = len(writer.reader.active_members().keys() - gone)
@@ -570,9 +575,9 @@ def has_stated_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
 
 
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
-    """What this home holds, also by a pin, by DataStore, as its readers count it; of a DataStore it cannot read all not
-    released. Without snapshots. Copies at the `ignored` members are no other copies, nor those at a member that lacks
-    that DataStore's snapshot. Not for event loops."""
+    """Totals of what this home holds, also by a pin, for each DataStore: its live versions, or all unreleased ones if
+    it is not readable here; without snapshots. For `alone`, copies do not count at the `ignored` members, nor at those
+    that lack the DataStore's snapshot. Not for event loops."""
     held = []
     for store in writer.reader.datastores():
         ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(

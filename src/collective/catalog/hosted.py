@@ -1,7 +1,7 @@
-"""What members store for others: what is really there, since the versions of a large file share most of their chunks.
+"""How many bytes members store for others. They are measured on the nodes, since versions of a large file share chunks.
 
-Each daily round (transfer/deletion) counts it on the own nodes; what arrives afterwards is added. The member record
-tells others how much room is left.
+The daily deletion round (transfer/deletion) counts them on this home's nodes, and later arrivals are added. The member
+record tells other homes how much space is free.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _KEY = "hosted_bytes"
 _HELD_BACK_KEY = "held_back_bytes"
 _BEGUN = "copy_begun "  # then version and node, in `meta`; the value counts up
 BEGUN_KEPT = 256  # unfinished large copies whose node is remembered
-STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
+STEP = 20  # a member record is republished when its free space is off by one part in so many …
 LEAST_STEP = 200  # … or this part of all that is offered, if that is more
 
 
@@ -33,10 +33,10 @@ def counted_here(writer: FeedWriter) -> int | None:
 
 
 def note_counted(writer: FeedWriter, found_bytes: int, before: int | None, held_back_bytes: int = 0) -> None:
-    """So much was found on the nodes by a count that began when `counted_here` was `before`.
+    """Record the result of a count that began when `counted_here` was `before`.
 
-    `held_back_bytes`: what is not deleted for want of lists in others' DataStores (retention/needed_chunks). It counts,
-    since an owner could else fill the nodes with copies that it begins and never completes.
+    `held_back_bytes`: chunks that are not deleted because manifests of others' DataStores are missing
+    (retention/needed_chunks). They count, or an owner could fill the nodes with copies that it never completes.
     """
     arrived_bytes = (counted_here(writer) or 0) - (before or 0)
     writer.database.set_meta(_KEY, found_bytes + arrived_bytes)
@@ -44,7 +44,7 @@ def note_counted(writer: FeedWriter, found_bytes: int, before: int | None, held_
 
 
 def note_arrived(writer: FeedWriter, size_bytes: int) -> None:
-    """So much came with versions that are about to be stated."""
+    """Add the bytes of newly arrived versions to the count, before they are stated."""
     is_first = not writer.reader.hosted_bytes(writer.own_domain, arrived=True)
     with writer.database.change():
         if is_first:  # nothing else needs to be counted
@@ -53,7 +53,7 @@ def note_arrived(writer: FeedWriter, size_bytes: int) -> None:
 
 
 def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
-    """A node had room for a large copy, which may take days to arrive."""
+    """Record the node on which a large copy has begun; the transfer may take days."""
     with writer.database.change():
         last = writer.database.value("SELECT max(value) FROM meta WHERE key GLOB ?", f"{_BEGUN}*") or 0
         writer.database.set_meta(f"{_BEGUN}{version_id.hex()} {node}", last + 1)
@@ -61,7 +61,7 @@ def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
 
 
 def forget_begun(writer: FeedWriter, version_ids: Iterable[bytes]) -> None:
-    """These copies are complete, and must not displace a slow one."""
+    """Forget completed copies, so that they do not push a slow one out of the `BEGUN_KEPT` records."""
     for key in (_BEGUN + version_id.hex() for version_id in version_ids):
         writer.database.execute("DELETE FROM meta WHERE key BETWEEN ? AND ?", f"{key} ", f"{key}!")  # at any node
 
@@ -72,10 +72,10 @@ def has_begun(writer: FeedWriter, version_id: bytes, node: str) -> bool:
 
 
 def free_for_others(reader: Reader, member: Member) -> int:
-    """What others may still store at a member: as its member record says, without what is on its way there.
+    """The free space for others at a member: what its member record says, less the copies in transit to it.
 
-    Homes of earlier versions do not say it. What is placed there is counted instead, as far as this home follows those
-    DataStores, and each version whole.
+    Earlier releases do not report it. Then the versions placed there are subtracted, each in full, as far as this home
+    follows their DataStores.
     """
     record, domain = member.record, member.domain
     if record is None:
@@ -88,8 +88,8 @@ def free_for_others(reader: Reader, member: Member) -> int:
 
 
 def offered_by(reader: Reader, member: Member) -> int:
-    """The most that others may still store at a member: what is on its way may be there already for the greater part,
-    and homes of earlier releases do not report how much its own files take."""
+    """An optimistic `free_for_others`: copies in transit may have mostly arrived, and earlier releases do not report
+    the size of their own files."""
     record = member.record
     if record is None:
         return 0
@@ -100,8 +100,8 @@ def offered_by(reader: Reader, member: Member) -> int:
 
 
 def room_to_state(stated_bytes: int | None, free_bytes: int, offered_bytes: int) -> int:
-    """What a member record is to say of the free bytes: what it says, while that is nearly so and not too much; else a
-    little less than there are, and half of them at least: much may be offered that the disks do not have."""
+    """The free bytes to publish in the member record. The published value stays while it is close to the real one and
+    not above it. A new one is a little below the real one, but at least half of it, even if far more is offered."""
     step = min(max(free_bytes // STEP, offered_bytes // LEAST_STEP), free_bytes // 2)
     if stated_bytes is not None and stated_bytes <= free_bytes <= stated_bytes + 2 * step:
         return stated_bytes

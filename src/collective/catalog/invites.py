@@ -1,8 +1,7 @@
-"""Invites: create and revoke one's own, judge who uses one, and grant what it promised.
+"""Invites: create and revoke this home's, check a joining home's, and grant what an invite promised.
 
-    made in the inviter's feed --used: the root home's feed--> guest is a member --> the inviter's grants --> given
-
-Whether an invite is still valid is judged in the transaction that records its use, so one use admits one home.
+An invite is published in the inviter's feed. The root feed records its use and admits the new member; then the inviter
+writes the grants. Validity is checked in the transaction that records the use, so one use admits one home.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class Invitation:
 
     @property
     def needs_confirmation(self) -> bool:
-        """Also once it is withdrawn: the root holder admits with it until that entry has arrived there."""
+        """True also for a withdrawn invite: the root holder accepts it until the withdrawal has arrived there."""
         return self.terms.confirm or self.withdrawn
 
     def state(self, now_milliseconds: float) -> str:
@@ -48,7 +47,7 @@ class Invitation:
 
 
 def find_invites(reader: Reader, invite_id: bytes) -> list[Invitation]:
-    """Those with that id; more than one only where a member copied another's, which the tag tells apart."""
+    """The invites with that id. There are several only if a member copied another's; the tag tells them apart."""
     rows = reader.database.rows(
         "SELECT owner, invite, withdrawn FROM invites WHERE id = ? ORDER BY seq LIMIT 4", invite_id
     )
@@ -129,7 +128,7 @@ def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
 
 
 def awaiting_confirmation(reader: Reader) -> set[str]:
-    """Domains of members that joined with an invite whose maker still has to say that it is them, at whatever home."""
+    """Members that joined with any member's invite, and that the inviter has yet to confirm."""
     return {domain for found, domain in _without_grants(reader) if found.needs_confirmation}
 
 
@@ -150,7 +149,7 @@ def _without_grants(reader: Reader, inviter: str | None = None) -> list[tuple[In
 
 
 def is_promised(writer: FeedWriter, store: DataStore) -> bool:
-    """Whether an own invite may still give rights in a DataStore: an open one, or one with a guest who waits."""
+    """Whether an own invite may still give rights in a DataStore: an open one, or one whose new member waits."""
     reader, now_milliseconds = writer.reader, writer.clock.wall() * 1000
     members = reader.active_members()
     pending = [found for found, guest in _without_grants(reader, writer.own_domain) if guest in members]
@@ -159,7 +158,8 @@ def is_promised(writer: FeedWriter, store: DataStore) -> bool:
 
 
 def _give(writer: FeedWriter, due: Iterable[tuple[Invitation, str]]) -> list[feed_pb2.Grant]:
-    """A grant in a deleted DataStore is withdrawn at once: it counts as given, and so is not given after an undo."""
+    """Publish the promised grants. One in a deleted DataStore is withdrawn at once, so that it counts as given and an
+    undelete does not give it."""
     grants = [grant for found, domain in due for grant in _promised(writer, found, domain)]
     ended = [grant for grant in grants if writer.reader.store(grant.feed_id).is_deleted]
     if grants:
@@ -183,7 +183,8 @@ def _promised_id(writer: FeedWriter, found: Invitation, promised: admission_pb2.
 
 
 def _promised(writer: FeedWriter, found: Invitation, domain: str) -> Iterable[feed_pb2.Grant]:
-    """The same ids each time, so that a home that comes back with an old database repeats nothing."""
+    """The grants that an invite promised a member. Their ids are deterministic, so a restored database makes no
+    duplicates."""
     own = {store.feed_id: store for store in writer.reader.own_datastores()}
     for index, promised in enumerate(found.terms.grants):
         store = own.get(_promised_id(writer, found, promised))

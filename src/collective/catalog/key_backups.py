@@ -32,7 +32,7 @@ def recovery_notices(reader: Reader) -> list[Notice]:
 
 
 def predecessors(reader: Reader) -> list[str]:
-    """Members whose homes were stolen, and who said that this one goes on in their place."""
+    """Members whose homes were stolen, and that have named this member as their successor."""
     return [
         one.asked
         for one in recovery_notices(reader)
@@ -47,8 +47,8 @@ def not_handed_over(reader: Reader, owner: str, successor: str) -> int:
 
 
 def homes_with_backup(writer: FeedWriter, before: Mapping[str, int]) -> dict[str, int]:
-    """The other members whose homes reported that they have this home's feed up to its latest key backup, each with
-    the seq it reported. `before`: an earlier result, which counts for those that were silent since the start."""
+    """The other members that have this home's feed up to its latest key backup, each with the seq that it reported.
+    `before`: an earlier result, used for members that have not reported since this process started."""
     row = writer.database.row(
         "SELECT b.seq, m.feed_id FROM key_backups b JOIN members m USING (domain) WHERE b.domain = ?", writer.own_domain
     )

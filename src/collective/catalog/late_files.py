@@ -28,7 +28,7 @@ from collective.wire import feed_pb2
 
 # whether the inodes o and n have the same file type and content
 _ALIKE = "(o.mode >> 12, o.content, o.symlink_target) IS (n.mode >> 12, n.content, n.symlink_target)"
-# Without copies of contents that the adopter has deleted for good, and files that their writer has sent to him too.
+# Without versions that the adopter has released, and files that their writer has also sent to the adopter.
 _LATE_FILES = (
     "SELECT number, content FROM inodes o WHERE store = ? AND content_change >= ?"
     " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.feed_id = ? AND v.version_id = o.version_id AND v.released)"

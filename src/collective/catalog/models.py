@@ -15,7 +15,7 @@ from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_
 from collective.wire import control_pb2, feed_pb2
 
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
-DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not know that shows them there, empty
+DELETED = b"/.deleted"  # the parent path of deleted DataStores; earlier releases show them there, empty
 _AnyNode = TypeVar("_AnyNode")
 
 
@@ -33,7 +33,7 @@ class Member:
 
     @property
     def chunk_format(self) -> int:
-        """The newest that its programs read, as far as it has said."""
+        """The newest chunk format that the member's record says it can read."""
         return max(AES_GCM, self.record.chunk_format if self.record is not None else 0)
 
     @property
@@ -83,7 +83,7 @@ class DataStore:
 
     @property
     def is_deleted(self) -> bool:
-        """Whether it was deleted, or hidden: it is not shown, and known until its contents are released everywhere."""
+        """Whether it is deleted or hidden. It stays known, so that its contents can be released everywhere."""
         return self.is_hidden or self.path_before != self.path
 
     @property

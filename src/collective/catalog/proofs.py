@@ -1,6 +1,7 @@
-"""Which copies at other members were shown to be there: what a member states of an own DataStore counts from then on.
+"""Which replicas at other members are proven. In an own DataStore, a stated copy counts only once its holder has passed
+a challenge.
 
-No proof is signed or sent: each owner's home asks for itself, and keeps what it found.
+Results are neither signed nor sent: each owner makes its own challenges and stores the results.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ Version = tuple[bytes, bytes]
 
 
 class ExaminedMember(NamedTuple):
-    """A member whose copies are examined: up to when questions were asked (seconds since 1970), and whether so many
-    copies were missing then that none of them counts."""
+    """A member whose copies are challenged. `asked_until`: the time up to which challenges were made, in seconds since
+    1970. `failed`: so many copies were missing that none of its copies counts."""
 
     asked_until: float
     failed: bool
 
 
 class UnprovenCopy(NamedTuple):
-    """A copy that a member states, and that does not count; `missed_at`: the place in the version that was missing."""
+    """A copy that a member states, and that does not count; `missed_at`: where bytes were missing, from 0 to 1."""
 
     version: Version
     missed_at: float | None
@@ -57,7 +58,7 @@ def failed_members(writer: FeedWriter) -> frozenset[str]:
 
 
 def note_examined(writer: FeedWriter, domain: str, examined: ExaminedMember) -> None:
-    """Keep how a member did, and forget copies that are not to be there any more."""
+    """Record a member's result, and forget its unproven copies that are released or not placed there any more."""
     with writer.database.change():
         writer.database.execute(
             "DELETE FROM unproven_copies AS u WHERE u.domain = ? AND NOT EXISTS (SELECT 1 FROM copies c"
@@ -70,7 +71,7 @@ def note_examined(writer: FeedWriter, domain: str, examined: ExaminedMember) -> 
 
 
 def silent_seconds(writer: FeedWriter, domain: str) -> float:
-    """For how long a member was asked in vain since it last answered a question, in all runs of this home."""
+    """For how long a member has left challenges unanswered, summed over restarts of this home."""
     return (writer.database.meta(_SILENT + domain) or 0) / 1000
 
 
@@ -107,7 +108,7 @@ def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb
 
 
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:
-    """Bytes of these copies were shown: they count."""
+    """Record that these copies passed a challenge: they count from now on."""
     with writer.database.change():
         statement = "DELETE FROM unproven_copies WHERE domain = ? AND feed_id = ? AND version_id IN ({})"
         for store_id, of_store in groupby(versions, lambda version: version[0]):
@@ -116,7 +117,7 @@ def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> 
 
 
 def note_missed(writer: FeedWriter, domain: str, missed: Iterable[tuple[Version, float]]) -> None:
-    """Bytes of these copies are missing, at that place in each: they do not count until shown."""
+    """Record that these copies failed a challenge, each at that position. They do not count until they pass one."""
     with writer.database.change():
         writer.database.execute_many(
             "INSERT INTO unproven_copies VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET missed_at = excluded.missed_at",

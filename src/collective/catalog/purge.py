@@ -71,7 +71,8 @@ def adopter_lacks_files(writer: FeedWriter, store: DataStore, in_step: Container
 
 
 def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> Iterator[None]:
-    """All but what an adopter may still have to fetch from here, and the snapshots: homes still follow the feed."""
+    """Release all versions except those that an adopter may still fetch from here, and the snapshots, which followers
+    of the feed still need."""
     if awaited_adopter(writer, store, in_step):
         return
     adoptions = adoptions_of(writer, store)
@@ -102,8 +103,8 @@ def _release(writer: FeedWriter, store: DataStore, in_step: Container[str]) -> I
 
 
 def copies_here(writer: FeedWriter, store: DataStore, unconfirmed: Set[str]) -> tuple[int, int, int]:
-    """(versions, plain bytes) of a DataStore that this home holds, also by a pin; and how many of these and of the
-    copies that it gave up no other member holds, beside the `unconfirmed`. Not for event loops."""
+    """(versions, plain bytes) of a DataStore that this home holds, also by a pin; and how many versions that it holds
+    or gave up have no other holder, not counting the `unconfirmed` members. Not for event loops."""
     ((versions, size_bytes, alone),) = writer.database.rows(
         f"SELECT total(coalesce(s.held, 1)), total(coalesce(s.held, 1) * v.size_bytes), total(NOT {HELD_ELSEWHERE})"
         " FROM versions v LEFT JOIN stated_copies s ON s.feed_id = ?3 AND s.domain = ?1 AND s.version_id = v.version_id"

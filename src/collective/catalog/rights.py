@@ -30,11 +30,11 @@ SHARED = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE})
 
 @dataclass(frozen=True)
 class Revocation:
-    """Of rights (none named: all) that were granted to exactly this subject at exactly this path of an owner. `giver`
-    limits it to what that member passed on.
+    """A request to revoke rights (none named: all) that were granted to exactly this subject at exactly this path.
+    `giver` limits it to what that member passed on.
 
-    They also go in DataStores that were deleted at or below the path, which would bring them back. What the owner takes
-    from one member in a whole DataStore goes in those below the path too, where they have grants of their own.
+    It also covers deleted DataStores at or below the path, since an undelete would restore their grants. If the owner
+    revokes one member's right in a whole DataStore, that member's grants in DataStores below the path go too.
     """
 
     owner: str
@@ -176,7 +176,8 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
 
 
 def _lapsed_shares(writer: FeedWriter, grants: Sequence[feed_pb2.Grant], now: float) -> list[feed_pb2.Grant]:
-    """Those that no chain of givers connects with the owner's own grants, such as what a member gave itself."""
+    """Passed-on grants that no chain of givers connects with the owner's own grants, such as one that a member gave
+    itself."""
     lapsed = {
         one.id: one for one in grants if one.granted_by and parse_address(one.granted_by).domain != writer.own_domain
     }

@@ -1,12 +1,12 @@
 """What a member may change where its change is committed: WRITE to change, DELETE to remove what another member made.
 
-Removing, replacing by a rename and renaming away need DELETE when another member made the file; for one's own, WRITE is
-enough. So it is for overwriting, since earlier versions are kept. A right on the whole DataStore is looked up once. For
-rights on folders inside it the present path counts; of a removed path, the nearest folder that still exists.
+Removing, replacing by a rename and renaming away need DELETE if another member created the file; else WRITE is enough.
+Overwriting needs only WRITE, since earlier versions are kept. A right on the whole DataStore is looked up once. Rights
+on folders go by the present path; for a removed path, by the nearest folder that still exists.
 
-Rights are judged before the tree is looked at, and the refusal is always the same: a member without WRITE learns
-nothing of names and contents. One with WRITE and without READ learns what becomes of the names that his change gives or
-takes, and whether a content is still the one that he wrote.
+Rights are checked before preconditions, and the refusal is always the same: a member without WRITE learns nothing of
+names and contents. With WRITE and without READ, it learns only the outcome for the names in its change, and whether a
+file still has the content that it wrote.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class WritersRights:
         return ""
 
     def may_write_there(self, operation: feed_pb2.TreeOperation) -> bool:
-        """Whether the writer has WRITE in all folders that a change names, of those that exist; others it makes itself
-        before, under its own inode numbers."""
+        """Whether the writer has WRITE in every folder that a change names. A missing folder passes if its inode number
+        is leased to the writer, whose earlier changes may create it."""
         if self._judge(operation.actor, feed_pb2.WRITE, ROOT_NUMBER).allowed:
             return True
         return all(
@@ -62,7 +62,7 @@ class WritersRights:
         return usable_by(self._writer, self._view.store, self._domain)
 
     def _subject(self, actor: str) -> FederatedAddress:
-        """The component that asked, as its own coordinator tells; anything else counts as the coordinator."""
+        """The component that `actor` names, if it is one of the writer's; else the writer's coordinator."""
         with suppress(Refused):
             if (address := parse_address(actor)).domain == self._domain:
                 return address
@@ -102,7 +102,7 @@ class WritersRights:
         return self._judge(actor, feed_pb2.READ, ROOT_NUMBER).allowed
 
     def knows(self, operation: feed_pb2.TreeOperation, expectation: feed_pb2.Expectation) -> bool:
-        """Whether the writer may learn whether it holds (preconditions.Knows)."""
+        """Whether the writer may learn if an expectation holds (preconditions.Knows)."""
         if self.may_read(operation.actor):
             return True
         if expectation.HasField("link"):

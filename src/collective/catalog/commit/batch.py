@@ -1,10 +1,10 @@
 """Where changes are committed: the owner's side of writing (docs/protocol/write-queue.md).
 
 `commit_operations` takes changes as they were queued, from the own mounts and commands and from other members, and puts
-everything that can be applied into one entry (a very large batch: into a few, in one transaction). Each is judged
-against the tree as those before it left it: absorbed already, allowed, as its writer expected, and numbered rightly;
-what does not fit is settled by catalog/commit/conflicts, and judged again where it goes. An id is absorbed once:
-sending twice changes nothing.
+everything that can be applied into one entry (a very large batch: into a few, in one transaction). Each is checked
+against the tree with the earlier ones applied: for a duplicate id, rights, preconditions and its inode number. A change
+that does not fit is relocated by catalog/commit/conflicts, and checked again. Each id is applied once, so sending twice
+changes nothing.
 
 Accepted changes are applied in memory (catalog/tree/inode_tables). Where they fit into one entry, the writer stores
 those rows with it, and does not apply them a second time.
@@ -48,10 +48,10 @@ NO_MEMBERS: Mapping[str, int] = {}
 
 
 class ChooseMembers(Protocol):
-    """Says which members shall hold a version, its writer (a member domain) first.
+    """Chooses the members that shall hold a version, its writer (a member domain) first.
 
-    `earlier`: who is to hold what the file has now, with the encrypted bytes of its next content that each lacks. They
-    go on with it where these fit.
+    `earlier`: the members assigned to the file's present version, each with the encrypted bytes of the new version that
+    it lacks. They keep the file if those bytes fit.
     """
 
     def __call__(
@@ -94,9 +94,9 @@ def commit_operations(
     """Commit changes of one member to an own DataStore, in order; one outcome each, and the position of the last.
 
     `actor_domain` is the member that sends them: it must be the writer of every id. `now` in seconds since 1970.
-    Compare-and-set: what no longer holds is not done (MISSED). Pages are kept under the names that their layouts give
-    them: the caller has checked that they have those hashes. A `reserved` name counts as taken. The position is None
-    when nothing of it is in the feed.
+    With `compare_and_set`, a change whose preconditions fail is skipped (MISSED). The caller has checked pages against
+    the hashes in their layouts. A `reserved` name counts as taken. The position is None when nothing of it is in the
+    feed.
     Raises: Refused (not the owner here), NotFound, Misconfigured (in recovery mode), Full.
     """
     with writer.database.change():
@@ -209,7 +209,7 @@ class Batch:
             operation.actor = f"coord@{self._domain}"  # quotas and history go by it
         refusal, may_read = self.not_allowed(operation), self._rights.may_read(operation.actor)
         if not refusal and not may_read:
-            refusal = self.not_numbered(operation)  # before it shows which numbers are in use
+            refusal = self.not_numbered(operation)  # first, or the outcome would reveal which numbers are in use
         if refusal:
             return _refused(refusal, errno.EACCES)
         if dependent := self._refusals.refusal_of(self._view if may_read else None, operation):
@@ -232,7 +232,7 @@ class Batch:
             kept = again if kept is None else RelocatedChange(kept.wanted, again.parent, again.name, kept.reason)
         if attempt and (refusal := self.not_allowed(operation)):  # where it goes now
             return _refused(refusal, errno.EACCES)
-        # the number as its writer sent it: a content that became a file beside another has one of the owner's
+        # check the number that the writer sent: a conflict copy has one of the owner's
         if refusal := self.not_numbered(submitted.operation):
             return _refused(refusal, errno.EACCES)
         if (unwanted := self._accept(change)) is not None:
@@ -261,8 +261,8 @@ class Batch:
         return None
 
     def _done(self, sent: feed_pb2.TreeOperation, conflict: tuple[bytes, str] | None) -> Outcome:
-        """The outcome of a committed change; `conflict`: the other name that it got, and why. Where a content became a
-        file, that name derives from the existing file's, so only a writer who may read receives it."""
+        """The outcome of a committed change; `conflict`: its conflict name, and the reason. The name of a conflict copy
+        derives from the existing file's, so only a writer with READ receives it."""
         if conflict is None:
             return Outcome(outcome=submit_pb2.APPLIED)
         name, reason = conflict
@@ -320,8 +320,8 @@ class Batch:
         return ""
 
     def _earlier(self, change: Change, encrypted_bytes: int) -> Mapping[str, int]:
-        """The members that are to hold what a file has now, and the bytes of its next content that each lacks: all
-        `encrypted_bytes` where nothing of the file has arrived, perhaps for want of room."""
+        """The members assigned to a file's present version, each with the bytes of the new version that it lacks: all
+        `encrypted_bytes` if it holds no version of the file, perhaps because it is full."""
         layout, version_id = change.layout, self._view.existing(change.operation.set_content.inode).version_id or b""
         if version_id and version_id not in self._layouts:
             self._read_versions([version_id])
@@ -339,10 +339,8 @@ class Batch:
         }
 
     def _may_refer(self, known: feed_pb2.Layout, change: Change) -> bool:
-        """Whether a change may name a version that is there: its writer made or sees it, and sends no other by that id.
-
-        The version's copies stay where they are.
-        """
+        """Whether a change may refer to an existing version: its writer wrote the version or has READ, and sends no
+        different layout under that id. The version's copies stay where they are."""
         given = change.layout
         same = (known.size_bytes, known.pages, known.key_pages) == (given.size_bytes, given.pages, given.key_pages)
         if change.HasField("layout") and not same:

@@ -130,7 +130,7 @@ class ConflictResolver:
         return place if existing is not None and existing.number == inode and place != (parent, name) else None
 
     def _inode_redirect(self, inode: int, content: bytes) -> int | None:
-        """The conflict file that stands for an inode: of this content, or in place of an inode that is gone."""
+        """The conflict copy that replaces an inode for this writer: of this content, or of a removed inode."""
         rows = self._writer.database.rows(
             "SELECT to_inode FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content IN (?, ?)"
             " ORDER BY length(content) DESC",
@@ -179,7 +179,7 @@ class ConflictResolver:
     # ------------------------------------------------------------ other places
 
     def resolve(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
-        """Give an operation another place, in place; None when it must be refused."""
+        """Rewrite an operation in place so that it uses a conflict name; None if it must be refused."""
         if obstacle.violation in (Violation.NAME_TAKEN, Violation.PARENT_GONE):
             return self._elsewhere(operation, obstacle)
         if not operation.HasField("set_content"):
@@ -195,7 +195,7 @@ class ConflictResolver:
         return None
 
     def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
-        """Let a create, link or rename give a conflict name, in the nearest existing folder."""
+        """Move the target of a create, link or rename to a conflict name in the nearest existing folder."""
         wanted = new_name(operation)
         if wanted is None or (parent := self._view.nearest_folder(wanted[0])) is None:
             return None

@@ -35,7 +35,7 @@ def _inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
 
 
 def is_blocking(operation: feed_pb2.TreeOperation, outcome: submit_pb2.OperationOutcome) -> bool:
-    """Whether later changes depend on this outcome. Not on a stale removal or move: no retry would free them."""
+    """Whether this outcome blocks later changes. A stale removal or move does not: no retry would unblock them."""
     return outcome.outcome == submit_pb2.REFUSED and (
         _brings_file(operation) or outcome.errno in (errno.EACCES, errno.EDQUOT, errno.EPERM)
     )
@@ -69,7 +69,8 @@ def _needed_keys(view: CommitView | None, operation: feed_pb2.TreeOperation) -> 
         yield "set_content", operation.rename.inode
     for expected in (one.content for one in operation.expectations if one.HasField("content")):
         yield from (("set_content", expected.inode), ("create", expected.inode), ("inode", expected.inode))
-    # It may be the original of a copy. Other removals must pass: a database's journal that stays would be rolled back.
+    # A file of a refused content's size may be the source of that copy. Other removals must pass: a database would
+    # roll back a journal that stays.
     if view and operation.HasField("unlink") and (node := view.node(removed)):
         yield "size", node.size_bytes
 
@@ -195,8 +196,9 @@ class DiscardedChanges:
     def rebase(self, operation: feed_pb2.TreeOperation) -> bool:
         """Rewrite the next change in place; whether it may have changed.
 
-        What overwrites or removes a discarded content expects the one before it. What would remove the last name, or
-        replace a file by one without its content, expects the discarded change, so that the owner refuses it.
+        A change that overwrites or removes a discarded content now expects the content before that. A change that would
+        lose data (remove a file whose other link was discarded, or replace a file by one whose content was) now expects
+        the discarded change, so that the owner refuses it.
         """
         rename = operation.rename
         removed = operation.unlink.inode or rename.replaced_inode

@@ -53,7 +53,7 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
 
 
 def _unused(writer: FeedWriter, store: int, numbers: range) -> range:
-    """Those past the last one that a present or removed inode has."""
+    """The numbers of a range above the highest one that a present or removed inode has."""
     query = (
         "SELECT max(last) FROM (SELECT max(number) AS last FROM inodes WHERE store = ?1 AND number BETWEEN ?2 AND ?3"
         " UNION ALL SELECT max(inode) FROM gone WHERE store = ?1 AND inode BETWEEN ?2 AND ?3)"
@@ -79,8 +79,7 @@ def usable_by(writer: FeedWriter, store: DataStore, domain: str) -> list[range]:
 
 
 def was_lost(writer: FeedWriter, store: int, number: int) -> bool:
-    """Whether a number lies in a gap that a new epoch left. No member gets it any more: a lost entry may have used
-    it."""
+    """Whether a number is in the gap that a new epoch left. It is never leased again: a lost entry may have used it."""
     if writer.database.has(_OVERLAPPING, store, number + 1, number):
         return False
     row = writer.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store)

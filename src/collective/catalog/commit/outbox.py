@@ -11,8 +11,8 @@ DataStores are written to in the same way: the owner cannot commit just now.
               attributes that were refused are listed until the file is gone, and what the owner has is shown again,
               unless the owner was removed)
 
-What this home, as the owner, refuses of its own mounts' changes is kept here as refused too: the program that made it
-got a success long ago, and its user shall find it.
+What this home, as the owner, refuses of its own mounts' changes is kept here as refused too: the program's call
+succeeded long ago, so the user must be able to find the change.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def keep_pages(writer: FeedWriter, changes: Iterable[Change]) -> None:
 
 
 def note_queued(writer: FeedWriter) -> None:
-    """Let every reader look again."""
+    """Raise the counters, so that readers reload the queue."""
     writer.database.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
 
 
@@ -157,7 +157,7 @@ def queued_versions(writer: FeedWriter) -> list[tuple[bytes, bytes]]:
 
 
 def has_work(writer: FeedWriter, store_id: bytes, *, refused: bool = False) -> bool:
-    """Whether a change waits to be sent, before which no later one may be done; or one was `refused`."""
+    """Whether a change waits to be sent, which later ones must not overtake; with `refused`, or one was refused."""
     states = WAITING, REFUSED if refused else WAITING  # in one query: a waiting change may be refused between two
     query = "SELECT 1 FROM staged WHERE feed_id = ? AND state IN (?, ?) LIMIT 1"
     return writer.database.has(query, store_id, *states)
@@ -190,10 +190,10 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[
 
 
 def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence[Outcome], *, now: float) -> None:
-    """What the owner answered to a batch. May be repeated. `now` in seconds since 1970.
+    """Record the owner's answer to a batch. May be repeated. `now` in seconds since 1970.
 
-    What it has in its feed stays until the entry is applied here; where this home cannot open that feed the answer
-    is all there will ever be, and the row goes at once.
+    A committed change stays queued until its entry is applied here. If this home cannot decrypt the feed, that never
+    happens, so the row is deleted at once.
     """
     statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ?, operation = ? WHERE number = ?"
     database, store_of = writer.database, cache(writer.reader.store)
@@ -222,9 +222,10 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
 
 
 def send_again(writer: FeedWriter, store_id: bytes) -> int:
-    """Send what the owner has but whose entry never came, once more: it may have been set back. How many.
+    """Requeue committed changes whose entries have not arrived, since the owner's database may have been restored; how
+    many.
 
-    Sending twice changes nothing, so this may be done whenever the owner comes back.
+    Sending twice changes nothing, so this is safe whenever the owner reconnects.
     """
     statement = "UPDATE staged SET state = ? WHERE feed_id = ? AND state = ?"
     return writer.database.execute(statement, WAITING, store_id, DONE)
@@ -304,9 +305,12 @@ def changed_path(tree: PathLookup, store: DataStore, operation: feed_pb2.TreeOpe
 
 
 def needless_changes(writer: FeedWriter, store: DataStore, after: int = 0) -> list[int]:
-    """Refused changes that leave nothing to decide: modes, dates, names and removals of files that are gone. Reads one
-    page of refused changes, past the number `after`. None while changes wait: a file that one of them removes comes
-    back if that is refused too. None in a deleted DataStore, where refused files look gone too."""
+    """Refused changes that need no decision: attributes, names and removals of files that are gone. Reads one page of
+    refused changes, past the number `after`.
+
+    Empty while changes wait, since a file that one of them removes comes back if that is refused too; and in a deleted
+    DataStore, where all files look gone.
+    """
     query = f"SELECT number, shown, operation {_REFUSED_AFTER} LIMIT ?"
     before = writer.reader.counters().queue
     if not store.readable or store.is_deleted or has_work(writer, store.feed_id):

@@ -300,7 +300,7 @@ def _exchange(view: CommitView, change: feed_pb2.Rename, existing: InodeRow | No
 
 
 def _unexpected(view: CommitView, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
-    """Expectations that do not hold. What stands under names was looked at before; another's names are not."""
+    """The first explicit expectation that fails. `find_obstacle` has already checked the operation's own names."""
     for expectation in operation.expectations:
         if not knows(operation, expectation):
             return _changed_content(operation, expectation.content.inode)
@@ -316,7 +316,8 @@ def _unexpected(view: CommitView, operation: feed_pb2.TreeOperation, knows: Know
 
 
 def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLink, node: InodeRow | None) -> bool:
-    """What a rename was to replace went away by itself: so much the better. (Its own names were looked at.)"""
+    """Whether the expectation is about a rename's target, and that name is free or has one of the rename's two inodes.
+    The rename then loses nothing."""
     change = operation.rename
     return (
         operation.HasField("rename")
@@ -375,8 +376,8 @@ def freed_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
 def find_reservation(
     reserved: ReservedNames, operation: feed_pb2.TreeOperation, done: Container[bytes]
 ) -> Obstacle | None:
-    """What keeps an operation from a name that is reserved for another. `done`: the random parts of the ids of what the
-    same writer had committed just before; their reservations are over."""
+    """An obstacle if the operation's new name is reserved for another operation. `done`: the random ids of the writer's
+    earlier changes in this batch, whose reservations have ended."""
     name = new_name(operation)
     holder = reserved.get(name) if name is not None else None
     if holder is None or (holder[0] == operation.id.writer and (holder[1] == operation.id.random or holder[1] in done)):

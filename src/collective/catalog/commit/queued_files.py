@@ -69,8 +69,8 @@ class QueuedFiles:
 
 
 class QueuedLinks(QueuedFiles):
-    """Also follows each file's contents, and which names it keeps. That takes more memory for each, which a coordinator
-    is spared. Changes are looked up by id, since a retry or an adoption renumbers their rows."""
+    """Also tracks each file's contents and remaining names. That takes more memory, so the coordinator does not use it.
+    Changes are looked up by id, since a retry or an adoption renumbers their rows."""
 
     def __init__(self, reader: Reader, store: DataStore) -> None:
         self._given: dict[int, list[tuple[int, bytes]]] = {}  # by inode: each folder and name that it got
@@ -116,7 +116,7 @@ class QueuedLinks(QueuedFiles):
         return row[1]
 
     def is_only_queued(self, node: Node) -> bool:
-        """Whether the queue still has a content of the file, and the last that it has is not in the owner's feed here.
+        """Whether the file's latest queued content is missing from this home's copy of the owner's feed.
 
         Without READ the row of a committed change can stay, since its entry is not opened.
         """

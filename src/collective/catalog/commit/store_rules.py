@@ -45,7 +45,7 @@ class StoreRules:
 
     def apply(self, operation: feed_pb2.TreeOperation, index: int, xattr_bytes: int) -> Refusal | None:
         """Make a change in the view (`InodeTables.apply`) and count it; or why it may not, or cannot, be made.
-        A new inode needs room for the `xattr_bytes` that follow: a repeated restore would skip it without them."""
+        A new inode needs quota for the `xattr_bytes` that follow: a repeated restore would skip it without them."""
         if self._append_only is not None and not self._append_only.allows(operation):
             return refusal(self._view.store), errno.EPERM
         if self._used is not None:
@@ -83,7 +83,8 @@ class StoreRules:
         usage.note(reader, store, used)
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
-        """(whose bytes they are, by how many they grow): who makes a file larger needs room for that himself."""
+        """(the member that is charged, the change in bytes). Growth is charged to the writer; a shrunk or removed file
+        is credited to its creator."""
         match operation.WhichOneof("change"):
             case "create":
                 return self._domain, operation.create.content.size_bytes
@@ -105,7 +106,7 @@ class StoreRules:
         return self._domain, 0
 
     def _without(self, node: InodeRow) -> tuple[str, int]:
-        """A name less; content and extended attributes go with the last one."""
+        """`_growth` for the removal of a name: the last one frees the content and the extended attributes."""
         if node.link_count > 1 and not node.is_directory:
             return node.creator, 0
         content_bytes = node.size_bytes if stat.S_ISREG(node.mode) else 0
@@ -140,7 +141,7 @@ class AppendOnly:
                 place = self._view.place(operation.set_content.inode)
                 if place is None or not self._is_kept(node):
                     return True
-                return node.link_count == 1 and self._is_housekeeping(node, place)  # else it is also something else
+                return node.link_count == 1 and self._is_housekeeping(node, place)  # another link may be data
             case "set_xattr":
                 xattr = operation.set_xattr
                 node, value = self._view.existing(xattr.inode), self._view.tables.xattr(xattr.inode, xattr.name)
@@ -149,7 +150,7 @@ class AppendOnly:
         return True
 
     def note(self, operation: feed_pb2.TreeOperation) -> None:
-        """It is done."""
+        """Record a change that was applied."""
         if operation.HasField("create"):
             self._written[operation.create.inode] = bool(operation.create.content.size_bytes)
         elif operation.HasField("set_content"):
@@ -176,8 +177,8 @@ class AppendOnly:
         return (node.link_count > 1 and self._is_young(node)) or self._is_housekeeping(node, place)
 
     def _may_get_name(self, node: InodeRow, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
-        """Whether a file, or those in a folder, may get a name under which they could be removed: not when they are
-        kept and did not have such a one."""
+        """Whether a file, or a folder's files, may get the name `new`. A kept file must not gain a housekeeping name,
+        under which it could be removed."""
         if node.is_directory:
             is_new = is_lock_folder(new[1]) and not (old is not None and is_lock_folder(old[1]))
             inside = self._view.tables.children(node.number) if is_new else []
@@ -204,8 +205,8 @@ class AppendOnly:
 
     def _is_housekeeping(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         def has(folder: int, name: bytes) -> bool:
-            """Whether it stands there, and was not put beside another member's file to make that pass for what it is
-            not."""
+            """Whether a repository's marker exists. It does not count if the writer added it after another member's
+            file, to pass that file off as housekeeping."""
             mark = self._view.child(folder, name)
             is_own = mark is not None and mark.creator == self._domain != node.creator
             return mark is not None and not (is_own and self._kept.is_later(mark.number, node.number))

@@ -3,13 +3,13 @@
 WAL, so that readers in other processes never wait for the writer; synchronous FULL, since a commit is an
 acknowledgement; STRICT tables. A newer file is refused, unless it says that this program may read it.
 
-Only SQLite opens the database, its log and its index: who closes a file releases every lock that the process has on it,
-and the next process that ends would delete the log with what was committed since.
+Only SQLite opens the database, its log and its index: closing any descriptor of a file releases all of the process's
+locks on it, and the next process that ends would delete the log with what was committed since.
 Source: sqlite.org/howtocorrupt.html (2.2).
 
 A write that fails is rolled back, and the next may succeed. After a failed sync the disk's contents are unknown: the
 kernel reports it once and forgets the pages (Rebello et al., "Can applications recover from fsync failures?", 2020).
-So nothing more is committed then, and who opens the file next has SQLite write anew what the log holds.
+So nothing more is committed then, and the next open checkpoints the log, which rewrites its pages.
 
 Small results are cached until the next commit of any process. A request makes ten to twenty queries, and the next one
 repeats most of them. Each takes SQLite 20 to 40 us, mostly for its locks; the WAL index shows a commit in 1 us.
@@ -131,7 +131,7 @@ class Database:
         return reader
 
     def memo(self) -> dict[Any, Any]:
-        """Where to keep what is derived from the queries that follow, until the tables change."""
+        """A cache for values derived from the queries that follow; it is dropped when the tables change."""
         if self._writing is None or self._writer_thread != threading.get_ident():
             return self._cache()
         if self._memo is None or self._memo[0] != self._writing.total_changes:
@@ -328,7 +328,7 @@ class Database:
         self.execute(f"DELETE FROM meta WHERE key IN ({lowest})", f"{prefix}*", keep)
 
     def move_marks(self, tree: int, new_tree: int) -> None:
-        """Move pins and times of reading (catalog/retention), which `meta` has as KIND TREE INODE."""
+        """Move a tree's pins and read times (catalog/retention) to another. Their `meta` keys are KIND TREE INODE."""
         query = "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)"
         self.execute(query, f" {tree} ", f" {new_tree} ")
 
@@ -352,7 +352,7 @@ def _blob_bytes(*rows: Sequence[object]) -> int:
 
 
 def _rows_in_memory(connection: sqlite3.Connection, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
-    """The rows of a query whose sort found no room on the disk. Not for the connection that writes: the pragma would
+    """The rows of a query whose sort found the disk full. Not for the connection that writes: the pragma would
     drop its temporary triggers."""
     connection.execute("PRAGMA temp_store = MEMORY")
     try:
@@ -399,8 +399,8 @@ def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connect
 
 
 def _checkpoint(connection: sqlite3.Connection) -> None:
-    """Have SQLite copy the log into the database and begin it anew, so that all that shows is on the disk: an earlier
-    process may have ended over a failed sync. Without room it goes on. Raises: sqlite3.Error when a sync fails."""
+    """Checkpoint and truncate the log, so that every visible commit is on the disk: an earlier process may have ended
+    after a failed sync. A full disk is ignored. Raises: sqlite3.Error when a sync fails."""
     try:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     except sqlite3.OperationalError as error:
@@ -466,10 +466,10 @@ def _understood(connection: sqlite3.Connection) -> bool:
 
 
 def database_error(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
-    """What SQLite or the disk refused, as the kind of what helps. It is local.
+    """Map an error of SQLite or the disk to a local `CollectiveError` with a remedy.
 
-    SQLite says "disk I/O error" of everything but ENOSPC (a spent quota, a disk gone read-only, a bad sector), so
-    where it could not write the disk is asked once more, with a file of its own.
+    SQLite reports everything but ENOSPC as "disk I/O error" (a spent quota, a read-only disk, a bad sector), so the
+    cause is found by writing a probe file.
     """
     return _kind_of(error, path).local()
 
@@ -513,7 +513,7 @@ def _code(error: sqlite3.Error) -> int:
 
 
 def _probe_disk(path: Path) -> OSError | None:
-    """What the disk says to a small file beside the database, and to who asks whether the database may be written."""
+    """The error from writing a small file beside the database, or EACCES if the database is not writable; else None."""
     probe = path.with_name(f"{path.name}.probe-{secrets.token_hex(4)}")
     try:
         path.stat()

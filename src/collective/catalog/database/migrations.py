@@ -32,7 +32,7 @@ def backup_path(database: Path, version: int) -> Path:
 def migrate(connection: sqlite3.Connection, path: Path, observer: Observer = SILENT) -> None:
     """Apply what is missing, in one transaction. A file with content is copied before, and the copy kept.
 
-    Raises: Misconfigured (written by a newer or an unreleased program), Full (no room for the copy; nothing was
+    Raises: Misconfigured (written by a newer or an unreleased program), Full (no space for the copy; nothing was
     changed), sqlite3.Error.
     """
     (version,) = connection.execute("PRAGMA user_version").fetchone()

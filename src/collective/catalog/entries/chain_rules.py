@@ -64,8 +64,7 @@ class FeedState(NamedTuple):
 class Feed(NamedTuple):
     """A feed as it stands: its row, kind (root, member, store) and writer's member domain.
 
-    `tree` is the number under which stands what its operations made (`catalog/state/shadow_tree`); the id in feeds
-    without a tree.
+    `tree` is the key of its rows in the tree tables (`catalog/state/shadow_tree`); in a feed without a tree, its `id`.
     """
 
     id: int
@@ -80,7 +79,7 @@ class Feed(NamedTuple):
 
 
 def position_in(raw: bytes) -> feed_pb2.Position:
-    """The name of an entry as it came. Raises: Corrupt."""
+    """The position of a serialized entry. Raises: Corrupt."""
     return FeedState.after(parse_entry(raw)).position()
 
 
@@ -111,7 +110,7 @@ def judge(
 
 
 def _is_past(head: FeedState, base: feed_pb2.Position) -> bool:
-    """Whether the head has what an epoch with this base leaves behind."""
+    """Whether the chain here has entries that an epoch with this base supersedes."""
     if head.epoch_number != base.epoch_number:
         return head.epoch_number > base.epoch_number
     return head.epoch_id != base.epoch_id or head.seq > base.seq

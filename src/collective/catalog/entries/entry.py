@@ -67,7 +67,7 @@ def key_name_of(key: bytes) -> bytes:
 
 
 def operation_hash(operation_id: feed_pb2.OperationId) -> bytes:
-    """32 bytes: what says in public that an operation is settled, without saying whose or which."""
+    """32 bytes that show in an entry's public part that an operation is committed, without revealing its id."""
     return blake3(operation_id.random + operation_id.writer.encode(), derive_key_context=_OPERATION_CONTEXT).digest()
 
 

@@ -154,8 +154,8 @@ def _noted(folder: Path) -> tuple[int, int] | None:
 
 
 def mark_place(folder: Path) -> None:
-    """Mark the folder where it lies now, unless it is. A disk that refuses leaves it without a mark, until the next
-    time."""
+    """Mark the folder at its present location, unless it has a valid mark. If the disk refuses, the folder stays
+    unmarked until the next call."""
     with contextlib.suppress(OSError):
         if _noted(folder) is not None and not is_copy(folder):
             return

@@ -1,8 +1,8 @@
 """Applying entries: verified against their one writer, chained, stored and applied in one transaction.
 
 Own entries and received ones take the same way. The encrypted part of an entry whose key is not here yet waits, and is
-applied in order when the key comes; hosts never get it and follow all the same. An entry that is signed and chained
-stands, whatever it says: what cannot be done of it is skipped (catalog/state/attempts).
+applied in order when the key comes; hosts never get it and follow all the same. A correctly signed and chained entry is
+always stored; its invalid operations are skipped (catalog/state/attempts).
 """
 
 from __future__ import annotations

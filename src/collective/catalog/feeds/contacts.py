@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 def begin_contacts(writer: FeedWriter) -> None:
-    """Create the list where there is none, once all own feeds are verified.
+    """Create the list if there is none, once all own feeds are verified.
 
-    It begins with the members from whom something arrived or that something was sent to, and with those without whose
-    answers an epoch was opened: an earlier list, lost with the database, may have had them. Without a list the home
-    waits for the answers of all members, so a disk that refuses it stops nothing else.
+    It starts with the members that this home has received from or sent to, and those that had not answered when an
+    epoch was opened: a lost list may have had them. Without a list the home waits for all members, so a failed write is
+    only logged.
     """
     with writer.member_responses.contacts_lock:
         try:

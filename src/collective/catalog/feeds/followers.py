@@ -7,7 +7,7 @@ from collective.catalog.models import DataStore
 
 
 def followers_ahead(writer: FeedWriter, store: DataStore) -> list[str]:
-    """Members with entries that can still come here. Of one that is away its last `Holding` statement tells."""
+    """Members that have entries which this home lacks; for an offline one, going by its last `Holding` statement."""
     if writer.is_forked(store.feed_id):
         return []
     reader, head, now = writer.reader, writer.reader.head(store.feed_id), writer.clock.wall()

@@ -103,7 +103,7 @@ class FeedReceiver:
             case EntryAction.KNOWN:
                 return False
             case EntryAction.LEFT:
-                if own or kind == "root":  # of which the next epoch may go on from there
+                if own or kind == "root":  # a later epoch of the root feed may be based on it
                     keep_abandoned(self._database, entry)
                 return False
             case EntryAction.ROLL_BACK:
@@ -141,15 +141,15 @@ class FeedReceiver:
         return True
 
     def _check_signer(self) -> None:
-        """A received entry that makes this home the root feed's signer is one that its database lost, and more may
-        follow. Inside the change that applied it."""
+        """Mark the root feed unverified if a received entry made this home its signer: the database has lost that
+        entry, and maybe more. Inside the change that applied it."""
         root = self._writer.root_feed_id
         if self._writer.writes("root", "") and not self._writer.is_unverified(root):
             self._writer.mark_unverified(root, BEHIND)
 
     def _change_branch(self, feed: Feed, base: feed_pb2.Position, entry: ParsedEntry) -> None:
-        """Go over to an epoch of the root feed that another home opened, at once: in between, the home that signed on
-        the common part would do so again. Raises: Gap while entries between that part and `base` are missing."""
+        """Switch to an epoch of the root feed that another home opened, in one transaction: at the common prefix, its
+        former signer would resume signing. Raises: Gap while entries between that prefix and `base` are missing."""
         between: list[ParsedEntry] = []
         while base.seq and entry_hash_at(self._reader, feed.feed_id, base.epoch_id, base.seq) != base.hash:
             rows = self._database.rows(

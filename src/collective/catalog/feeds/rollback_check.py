@@ -53,14 +53,14 @@ class Responses:
         self.heads: dict[tuple[str, bytes], int] = {}  # (member, feed) -> the highest seq they reported
         # of the members that are connected: feed -> (epoch number, seq) that they have now; gossip provides it
         self.present_heads: Callable[[], Mapping[str, Mapping[bytes, tuple[int, int]]]] = dict
-        self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
-        self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
+        self.stopped: set[bytes] = set()  # own feeds that another process signed: blocked until a restart
+        self.lost: set[bytes] = set()  # feeds that have a head file, and that no home knows
         self.node_heads: dict[bytes, feed_pb2.Position] = {}  # of separate nodes, past those beside the database
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
     @property
     def rival(self) -> str:
-        """Why changes stay on this machine until a person acts, where others follow another one; else ""."""
+        """Why changes stay on this machine, if other homes follow a second copy of this home; else ""."""
         if self.is_replaced:
             return REPLACED
         return f"{FOREIGN}: other homes follow a second copy of it, so changes stay here" if self.stopped else ""
@@ -124,7 +124,7 @@ def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> boo
 
 
 def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
-    """Durably: nothing is signed on the feed until its new epoch opens. Earlier answers of members do not count."""
+    """Durably block signing on a feed until its new epoch opens. Members have to answer again."""
     writer.member_responses.answered.clear()
     with writer.database.change():
         writer.database.execute("INSERT OR REPLACE INTO doubts VALUES (?, ?)", feed_id, reason)
@@ -134,14 +134,14 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
 
 
 def note_returned_datastore(writer: FeedWriter, feed_id: bytes) -> None:
-    """A lost definition is signed again: its feed is recovered like the others, unless it is here."""
+    """Call when a lost DataStore definition is signed again: unless its feed is here, that is recovered too."""
     if writer.reader.feed(feed_id) is None:
         writer.member_responses.lost.discard(feed_id)
         writer.mark_unverified(feed_id, RETURNED)
 
 
 def _returned_without_entries(writer: FeedWriter) -> set[str]:
-    """The ids of such DataStores as `--without` takes them, except those that the user gave up that way."""
+    """Returned DataStores whose feeds have no entry here, as ids for `--without`; except those already excused so."""
     returned = (feed_id for feed_id, reason in writer.unverified_feeds().items() if reason == RETURNED)
     empty = {feed_id.hex()[:12] for feed_id in returned if writer.reader.feed(feed_id) is None}
     return empty - writer.member_responses.excused
@@ -155,7 +155,7 @@ def is_returning(database: Path) -> bool:
 
 
 def note_answer(writer: FeedWriter, domain: str) -> bool:
-    """A member reported all it has; whether that was awaited."""
+    """Record that a member has reported all it has; whether the recovery was waiting for it."""
     was_awaited = bool(writer.unverified_feeds()) and domain not in writer.member_responses.answered
     writer.member_responses.answered.add(domain)
     return was_awaited
@@ -198,8 +198,7 @@ def _others(writer: FeedWriter) -> set[str]:
 
 
 def excused(writer: FeedWriter) -> set[str]:
-    """Members that the user who started this home named: by domain, identity, or a first label that one member alone
-    has."""
+    """The members named with `--without`: by domain, by identity, or by an unambiguous first label."""
     words = writer.member_responses.excused
     others = _others(writer)
     labels = Counter(domain.split(".", 1)[0] for domain in others)

@@ -57,10 +57,10 @@ def note_rotation(writer: FeedWriter, now: float) -> None:
 
 
 def time_for_keys(writer: FeedWriter, now: float) -> float:
-    """The time by which grants are judged when keys are wrapped, which cannot be undone.
+    """The time at which to evaluate grants when wrapping keys, which cannot be undone.
 
-    A clock that shows a time before the last rotation is behind, or was ahead then. It counts as behind as far as the
-    last entry of another member confirms it.
+    If the clock shows a time before the last key rotation, it is behind now or was ahead then. The result is moved
+    towards the rotation's time as far as another member's last entry confirms.
     """
     rotated = writer.database.meta("key_rotated") or 0
     if now >= rotated:

@@ -110,7 +110,8 @@ class FeedWriter:
 
     @contextmanager
     def heads_kept_later(self) -> Iterator[None]:
-        """Own entries made inside are durable as soon as `change` returns, and served after the next `keep_heads`."""
+        """Defer the sync of head files. Entries made inside are durable when `change` returns, but are not served
+        before the next `keep_heads`."""
         with self.database.lock:
             self._defers_head_sync = True
             try:
@@ -135,7 +136,7 @@ class FeedWriter:
         if made:
             self._keep_heads()
         elif self._unsynced_heads:
-            self.keep_heads()  # a refusal was for an earlier change to tell; what this one did is durable
+            self.keep_heads()  # only log a failure: these heads are an earlier change's, and this one is durable
 
     def _keep_heads(self) -> None:
         for feed_id, position in list(self._unsynced_heads.items()):
@@ -209,7 +210,8 @@ class FeedWriter:
         return owner == self.own_domain
 
     def note_recovered_head(self, feed_id: bytes) -> None:
-        """Entries of an own feed were returned or rolled back; call it inside the change."""
+        """Serve a feed up to its present head, after own entries were received back or rolled back. Inside the
+        change."""
         feed = self.reader.feed(feed_id)
         if feed is not None and not self.writes(feed.kind, feed.owner):  # another home signs the root feed now
             self._announced.pop(feed_id, None)
@@ -319,8 +321,8 @@ class FeedWriter:
     def append_opening(
         self, feed_id: bytes, previous: feed_pb2.Position, start: feed_pb2.EpochStart
     ) -> feed_pb2.Position:
-        """Open a new epoch of an own feed: `previous` has the new epoch's name and the base's seq and hash. The entry
-        carries nothing else, unless it is the feed's first: then what every first entry carries."""
+        """Append the first entry of a new epoch. `previous` has the new epoch's number and id, with the base's seq and
+        hash. If the feed is empty, the entry also carries what every first entry does."""
         with self.database.change():
             if feed_id == self.root_feed_id:
                 assert self.own.root_key is not None
@@ -367,7 +369,7 @@ class FeedWriter:
             if previous is None:
                 previous = feed.head.position() if feed else feed_pb2.Position(epoch_number=1, epoch_id=os.urandom(16))
             clock = self.database.meta("lamport") or 0
-            lamport = max(clock, feed.head.lamport if feed else 0)  # that of an older version's entry may lie far on
+            lamport = max(clock, feed.head.lamport if feed else 0)  # an earlier release's stamp may be far ahead
             entry = build_entry(
                 key,
                 previous,

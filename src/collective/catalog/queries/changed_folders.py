@@ -37,8 +37,8 @@ class ChangedFolders:
         self._roots: dict[bytes, list[ChangedFolder]] = {}  # where each DataStore stood; nowhere if deleted
 
     def next(self) -> list[ChangedFolder]:
-        """Of a new folder that has new ones only the first is named; the one that it was made in only
-        when files were written or removed there too. A DataStore that moved is named at both places."""
+        """The folders that changed since the last call. Of nested new folders only the topmost is listed, and its
+        parent only if files were also written or removed there. A moved DataStore is listed at both paths."""
         changed = []
         for store in self._reader.datastores():
             feed = self._reader.feed(store.feed_id)

@@ -39,7 +39,7 @@ _PLACE = f"{_PLACES} LIMIT 1"
 
 
 class CommittedTree:
-    """The tree while the make-up of the joined tree stays as it is. Thread-safe."""
+    """The committed tree, valid until the counter `joined` changes. Thread-safe."""
 
     def __init__(self, reader: Reader, joined: int) -> None:
         """`joined`: the counter of that name."""
@@ -73,7 +73,7 @@ class CommittedTree:
                     f"to bring it back: collective datastore delete {quote(deleted)} --undo;"
                     f" for a new one: collective datastore create {quote(deleted)}",
                 )
-        from difflib import get_close_matches  # a millisecond that no other command waits for
+        from difflib import get_close_matches  # imported late: it takes a millisecond
 
         shown_path = path_text(path)
         visible = [store for store in self._stores if owner in (None, store.owner) and not store.is_deleted]

@@ -28,7 +28,7 @@ COMPARED_AT_MOST = 20_000  # files that are there, beside all earlier contents: 
 
 class EarlierContent(NamedTuple):
     """`ended`: the change that replaced or removed it. `size_bytes`: plain bytes that nothing else has. `member`: the
-    domain of who wrote it."""
+    domain of its writer."""
 
     ended: int
     size_bytes: int
@@ -69,7 +69,7 @@ def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierConten
 
 
 def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:
-    """Bytes of the earlier contents that lie in the feed itself, by the domain of who wrote them."""
+    """Bytes of inline earlier contents, by their writers' domains."""
     found: Counter[str] = Counter()
     query = "SELECT actor, sum(size_bytes) FROM history WHERE store = ? AND version_id IS NULL GROUP BY actor"
     for actor, size in reader.database.rows(query, store.store_number):
@@ -91,7 +91,7 @@ class _Row(NamedTuple):
 
 
 def _different(rows: Spool[_Row], lists: _ChunkLists) -> Iterator[_Row]:
-    """The rows whose bytes no present file has, and no row before."""
+    """The rows whose contents equal neither a present file's nor an earlier row's."""
     sizes = Counter(row.size_bytes for row in rows if row.size_bytes >= COMPARED_BYTES)
     existing = lists.present_with_sizes(sizes.keys())
     if len(existing) > COMPARED_AT_MOST:

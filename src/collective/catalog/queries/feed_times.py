@@ -1,6 +1,6 @@
 """The place in a DataStore's feed that belongs to a time.
 
-Entries have wall times, which one clock wrote, the owner's. A snapshot has only the writers' times: when each kept
+Entries have wall times from the owner's clock. A snapshot has only the writers' times: when each kept
 content ended, and each inode's ctime. It does not say when a file was made that has changed since. So it gives two
 bounds, between which files were only added.
 """

@@ -57,8 +57,8 @@ class JoinedTree:
     """Names, inodes and contents by path and inode, as they are at each call. Thread-safe.
 
     A call about a DataStore with queued changes first reads what was queued since the last, which takes seconds for a
-    long queue: a coordinator asks in a thread. Of a long queue only the changes that an answer depends on are laid on
-    the tree. Queued changes with numbers above `up_to` are left out.
+    long queue: a coordinator asks in a thread. Of a long queue only the changes that an answer depends on are applied.
+    Queued changes with numbers above `up_to` are left out.
     """
 
     def __init__(self, reader: Reader, up_to: float = math.inf) -> None:
@@ -76,7 +76,7 @@ class JoinedTree:
         self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `queue`, what `_look` found
 
     def load_eagerly(self) -> None:
-        """Lay on all queued changes now, and later ones at the next call: for an event loop that must not stall."""
+        """Apply all queued changes now, and later ones at the next call: for an event loop that must not stall."""
         self._is_eager = True
         self.forget()
         self._look()
@@ -320,7 +320,7 @@ class JoinedTree:
         return bool(work)
 
     def _is_outdated(self, counters: Counters) -> bool:
-        """Whether a DataStore with rows came to be shown, or its refused changes have to be laid on anew."""
+        """Whether a DataStore with rows has become visible, or its refused changes have to be reapplied."""
         known = self._reader.stores_at(counters.joined)
         return any(
             queued is None or queued.is_outdated(store, is_long=len(self._rows) > MAX_ROWS_REAPPLIED * _ROW.size)
@@ -333,7 +333,7 @@ class JoinedTree:
         database = self._reader.database
         if self._rows:
             self._settle_gone_rows()
-        # a long queue is laid on anew once, at its end, and not after each batch that is refused
+        # a long queue is reapplied once, when nothing waits any more, and not after each refused batch
         waiting = "SELECT 1 FROM staged INDEXED BY staged_by_store WHERE state = 'waiting' LIMIT 1"
         if self._has_stale_overrides and (not self.holds_long_queue or not database.has(waiting)):
             self._rows.clear()

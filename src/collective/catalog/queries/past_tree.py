@@ -112,7 +112,8 @@ class PastTree:
         return found
 
     def _note_datastores(self, store: DataStore, ino: int, name: bytes) -> None:
-        """Those at or below a name that meant another folder then, or none. They have only their present paths."""
+        """Add a note for each DataStore at or below a name that was another folder then, or none: DataStores are found
+        only by their present paths."""
         tree = self._reader.tree.committed()
         path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
         for inner in tree.namespace.roots.values():
@@ -344,7 +345,7 @@ def _store_of(reader: Reader, ino: int) -> DataStore | None:
 
 
 def had_children(reader: Reader, store: DataStore, number: int) -> bool:
-    """Whether something was removed from inside an inode: it is, or was, a folder."""
+    """Whether something was removed from inside an inode, which therefore is or was a folder."""
     query = "SELECT 1 FROM gone WHERE store = ? AND parent = ? LIMIT 1"
     return reader.database.has(query, store.store_number, number)
 
@@ -360,7 +361,7 @@ def inodes_named(reader: Reader, store: DataStore, parents: Iterable[int], name:
 
 
 def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[int]:
-    """Whatever stands at a path of a DataStore, or stood there to its end, in folders that are gone too."""
+    """All inodes that are at a path of a DataStore, or were removed from there; also inside removed folders."""
     found = {ROOT_NUMBER}
     for name in names:
         found = set(inodes_named(reader, store, found, name))

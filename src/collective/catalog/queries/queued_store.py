@@ -1,4 +1,4 @@
-"""Lays the queued changes of one DataStore on its tree (docs/protocol/write-queue.md).
+"""Applies the queued changes of one DataStore to an overlay (docs/protocol/write-queue.md).
 
 Refused files stay readable whatever another member removes: they are shown where catalog/commit/conflicts would keep
 them.
@@ -67,7 +67,7 @@ class QueuedStore:
         self._lay_on(number, change, since_ms * 10**6, refused=state == "refused")
 
     def take_deferred(self, inos: Iterable[int]) -> Sequence[int]:
-        """The rows that the caller has to lay on before the overlay shows these inodes of the joined tree."""
+        """The rows that the caller has to apply before the overlay shows these inodes of the joined tree."""
         if not self._deferred.count:
             return []
         return self._deferred.take(ino & NUMBER_MASK for ino in inos if ino >> NUMBER_BITS == self._store.inode_prefix)
@@ -105,10 +105,12 @@ class QueuedStore:
         self._has_skipped |= not refused and operation.WhichOneof("change") in ("create", "set_content")
 
     def is_outdated(self, store: DataStore, *, is_long: bool) -> bool:
-        """Whether the queue has to be laid on anew: refused changes stay for long, and their overrides hide what later
-        entries do to the same names and inodes. A queue that `is_long` would stall reads, so only if a refused file
-        may have lost its place, or they do hide something. Not while changes wait: it is laid on anew once, at its
-        end."""
+        """Whether the queue has to be reapplied. Refused changes stay for long, and their overrides hide what later
+        entries do to the same names and inodes.
+
+        Reapplying a queue that `is_long` stalls reads, so it is done only if a refused file may have lost its place, or
+        an override does hide something. While changes wait, it is put off until the last is answered.
+        """
         if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
             return True
         reader = self._reader

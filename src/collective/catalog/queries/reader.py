@@ -213,8 +213,8 @@ class Reader:
         return bool(self.database.meta(purged_key(member))) and member in self.removed_members()
 
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
-        """The same, where those that took over all files of a removed member's, and can be read here, stand in its
-        place. One whose owner was removed too hides nothing, but comes first and so keeps the path."""
+        """Reorder the list: a complete adoption that is readable here replaces the removed member's DataStore, which is
+        hidden. If the adopter was removed too, its DataStore hides nothing, but comes first and so keeps the path."""
         for adopted in [store for store in stores if store.adopted_whole and store.readable]:
             old = next((store for store in stores[: stores.index(adopted)] if store.feed_id == adopted.adopts), None)
             if old and {old.owner, adopted.owner} <= self.removed_members() and self._was_granted(adopted.owner, old):
@@ -232,8 +232,8 @@ class Reader:
         return stores
 
     def could_adopt(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:
-        """Whether a member that is there has a right in a DataStore whose owner was removed. Grants that ended since
-        count: this does not change with the time."""
+        """Whether an active member has a right in a removed member's DataStore. Expired grants count, so that the
+        answer does not depend on the time."""
         removed = self.removed_members()
         return store.owner in removed and member not in removed and self._was_granted(member, store, right)
 
@@ -471,7 +471,7 @@ class Reader:
     # ------------------------------------------------------------ versions and holders
 
     def has_version(self, store_id: bytes, version_id: bytes) -> bool:
-        """Whether an entry laid a version out; it may be released."""
+        """Whether an entry has the version's layout; the version may be released."""
         return self.database.has("SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store_id, version_id)
 
     def committed_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
@@ -508,7 +508,7 @@ class Reader:
         return {id_: (feed_pb2.Layout.FromString(layout), bool(is_placed)) for id_, layout, is_placed in rows}
 
     def is_only_queued(self, store_id: bytes, version_id: bytes) -> bool:
-        """Whether a queued change of this home brings a version that no entry has laid out."""
+        """Whether a queued change of this home brings a version that is in no entry yet."""
         return self._queued_layout(store_id, version_id) is not None and not self.has_version(store_id, version_id)
 
     def _queued_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout | None:
@@ -553,8 +553,8 @@ class Reader:
         )
 
     def holders(self, store_id: bytes, version_id: bytes) -> list[str]:
-        """Who holds a version: placed there, and stated; its writer by the entry, or by having it queued here; this
-        home also where it keeps a copy that is not placed here."""
+        """The members that hold a version: those on which it is placed and that state it (the writer does so
+        implicitly), and this home if it has an unplaced copy or the version is only queued here."""
         found = self.placed_holders(store_id, [version_id]).get(version_id, [])
         kept = "SELECT 1 FROM held WHERE feed_id = ? AND version_id = ?"
         if self.own_domain not in found and self.database.has(kept, store_id, version_id):
@@ -581,9 +581,9 @@ class Reader:
         return found
 
     def partial_holders(self, store_id: bytes, version_id: bytes) -> list[str]:
-        """Members to ask last: the writer while it lacks a part, who holds what is not placed there any more, and who
-        states a copy of which nothing was shown yet. Where no copy is whole, also those that lost or gave up theirs:
-        chunks of it may still lie there, or where they lay before an adoption."""
+        """Members to ask last: the writer while it lacks a part, holders on which the version is no longer placed, and
+        those with an unproven copy. If no copy is complete, also members that lost or gave up theirs, and the holders
+        from before an adoption: they may still have chunks."""
         found: list[str] = self.database.column(
             "WITH whole AS (SELECT domain FROM copies c JOIN members USING (domain) WHERE c.feed_id = ?1"
             " AND version_id = ?2 AND held AND NOT removed)"

@@ -23,7 +23,7 @@ class RootFeed:
 
 def read_root_feed(database: Database, feed: object) -> RootFeed:
     """The state at the end of the root feed, whose number is `feed`. Reads the entries themselves, of which there are
-    few: so what an earlier version kept and did not know counts as soon as this one runs."""
+    few: operations that an earlier release stored and skipped thus take effect after an upgrade."""
     founder = database.row("SELECT domain FROM members ORDER BY roster_order, domain LIMIT 1")
     signer = first = str(founder[0]) if founder else ""
     certificate, deputies = b"", dict[str, feed_pb2.Deputy]()

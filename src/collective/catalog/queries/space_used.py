@@ -25,8 +25,8 @@ CONTENTS_PER_ENTRY = 100  # … or after one for so many of them: counting 100 t
 
 
 class QuotaLeft(NamedTuple):
-    """What a quota leaves. `is_spent`: not even what a file has may be overwritten, which keeps the old content too.
-    `message`: for the caller that needs more."""
+    """What a quota leaves. `is_spent`: even overwriting is refused, since that keeps the old content too. `message`:
+    the error for a write that does not fit."""
 
     left_bytes: int
     quota_bytes: int
@@ -34,13 +34,13 @@ class QuotaLeft(NamedTuple):
     is_spent: bool
 
     def refuses(self, more_bytes: int) -> bool:
-        """Whether a write is too much by which a file grows by so many bytes; 0: what it has is overwritten."""
+        """Whether a write that grows a file by `more_bytes` exceeds the quota; 0: an overwrite without growth."""
         return more_bytes > max(0, self.left_bytes) or (more_bytes == 0 and self.is_spent)
 
 
 class FileUsage:
-    """Plain bytes of existing files and their extended attributes, by their creators; what another member made a file
-    larger by, as that member's. Counted again when `counted_state` changed without a note."""
+    """Plain bytes of existing files and their extended attributes, by creator; growth by another member is charged to
+    that member. Recounted when `counted_state` has changed without a call of `note`."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, tuple[object, dict[str, int]]] = {}  # by DataStore: its state, bytes by member
@@ -84,15 +84,15 @@ def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = 
 
 
 def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, int]) -> None:
-    """Keep how large files were (inode -> bytes) that a member overwrites who did not make them, for when their earlier
-    contents are gone."""
+    """Record the sizes (inode -> bytes) of files before a member other than the creator overwrites them. They are
+    needed once the earlier contents are released."""
     rows = [(store_id, inode, size) for inode, size in sizes.items()]
     database.execute_many("INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)", rows)
 
 
 def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: object) -> list[tuple[Any, ...]]:
-    """(member, bytes more or less) for files that are larger than what their creators last wrote, as far as that is
-    known: the rest is of who wrote them since. `files`: the clauses that select them, with these `values`."""
+    """Corrections (member, bytes) for files that are larger than their creators last wrote them, where that size is
+    known: the growth is charged to the last writer. `files`: the clauses that select them, with these `values`."""
     found: list[tuple[Any, ...]] = []
     for creator, actor, size, before in reader.database.rows(
         "SELECT i.creator, i.content_actor, i.size_bytes, coalesce((SELECT h.size_bytes FROM history h"
@@ -109,7 +109,7 @@ def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: obje
 
 
 class HistoryUsage:
-    """Bytes of earlier contents, by who wrote them. Counted now and then, and before a change is refused for them."""
+    """Bytes of earlier contents, by writer. Counted now and then, and before a change is refused for them."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, tuple[bytes, int, dict[str, int]]] = {}  # by DataStore: head's hash, next count, bytes

@@ -1,4 +1,4 @@
-"""Members without whom a new epoch was opened: until they have answered, no contents are released or deleted here.
+"""Members that had not answered when a new epoch was opened. Until they do, this home releases and deletes nothing.
 
 They may have entries that were lost with this home's database, and that name contents which nothing else names. Such a
 member has answered when it says that it follows the present epochs of this home's feeds and keeps no superseded entries
@@ -52,8 +52,8 @@ def note_late_answer(writer: FeedWriter, domain: str) -> None:
 
 
 def keeps_nothing_of(writer: FeedWriter, domain: str, heads: Mapping[bytes, feed_pb2.Position]) -> bool:
-    """Whether all that is here of a member's feeds is on their chains as the member sent them, and nothing is on its
-    way back to it."""
+    """Whether this home follows the present epochs of a member's feeds, whose `heads` the member sent, and has no
+    superseded entries left to return to it."""
     followed = writer.reader.feeds_for(writer.own_domain, writer.clock.wall())
     for feed_id, epoch in writer.database.rows("SELECT feed_id, epoch_number FROM feeds WHERE owner = ?", domain):
         theirs = heads.get(feed_id)

@@ -1,4 +1,4 @@
-"""Pages of versions held here that the database lacks, since it was lost or old: they are had back from other holders
+"""Pages of versions held here that the database lacks, after a loss or restore. They are fetched from other holders
 (transfer/feeds/page_recovery)."""
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ def want_pages(writer: FeedWriter) -> None:
 
 
 def end_search(writer: FeedWriter, requests: int) -> None:
-    """No page is missing, unless more requests came during the search."""
+    """Close the `requests` that a finished search began with. Later ones stay open."""
     writer.database.increment("pages_wanted", -requests)
 
 

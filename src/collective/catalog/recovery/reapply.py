@@ -1,10 +1,10 @@
 """Signs the operations of superseded entries again, as the feeds' owner: in order, and once each.
 
 Operations whose ids were absorbed already are skipped. Changes of the tree are treated as queued ones: what no longer
-fits gets a conflict name, and the removal of something that has changed since is refused and reported. Of a member
-feed, what its home states again by itself is not reapplied (member record, holding statements). Nor is what was decided
-anew since, in whatever order the entries are returned: else a member could bring back a grant that was withdrawn.
-Releases are never reapplied; a new epoch based before one cancels it.
+fits gets a conflict name, and the removal of something that has changed since is refused and reported. Member records
+and holding statements are not reapplied, since the home republishes them anyway. Nor is an operation that a later one
+overrides, in whatever order the entries are returned: a member could otherwise bring back a withdrawn grant. Releases
+are never reapplied; a new epoch based before one cancels it.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
 
 
 def _without_quotas(store: DataStore) -> DataStore:
-    """What was acknowledged must not be lost because its room was used again since."""
+    """An acknowledged write must not be lost because its quota has been used up since."""
     limits = deepcopy(store.limits)
     limits.quota_bytes = 0
     limits.member_quotas.clear()
@@ -211,11 +211,11 @@ def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation)
 
 
 def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Subject, list[tuple[Settings, Settings]]]:
-    """The subjects of all operations that were signed after the chain left a superseded entry's epoch, except those
-    that are reapplied from entries before it.
+    """The subjects of the operations signed since `entry`'s epoch was superseded, except operations reapplied from
+    earlier entries.
 
-    A DataStore has its settings before and after each of them. It has none if one is reapplied from a later entry:
-    that definition replaces the entry's as a whole.
+    For a DataStore the value lists its settings before and after each such operation. The list is empty if one of them
+    was reapplied from a later entry, since that definition replaces this entry's as a whole.
     """
     place = entry.header.feed_id, entry.header.epoch_number
     query = "SELECT entry, (epoch_number, seq) <= (?2, ?3) FROM abandoned WHERE feed_id = ?1 ORDER BY 2"

@@ -1,8 +1,8 @@
-"""Notes that rights were had back from other homes, and changes of them perhaps not.
+"""Records that grants were recovered from other homes, and that later changes of them may be missing.
 
-After a loss the other members return what they have of this home's feed. A member that alone has a grant and its
-withdrawal can return the grant alone: the signatures do not show that something came after it. To refuse such grants
-would lock out all others after every loss, so the owner is asked to look at them.
+After a loss the other members return what they have of this home's feed. The only member that has a grant and its
+withdrawal can return just the grant: signatures do not reveal a truncation. Refusing such grants would lock everyone
+out after every loss, so the owner is asked to review them.
 """
 
 from __future__ import annotations
@@ -23,6 +23,6 @@ def note_returned_rights(writer: FeedWriter) -> None:
 
 
 def rights_returned_at(reader: Reader) -> int | None:
-    """When rights were had back that may not be the last ones, in seconds since 1970; None when there are none."""
+    """When possibly outdated grants were recovered, in seconds since 1970; None if there are none."""
     returned_at = reader.database.meta("rights_returned")
     return returned_at if returned_at is not None and reader.grants_of(reader.own_domain) else None

@@ -60,8 +60,7 @@ def locate(writer: FeedWriter, path: bytes, owner: str) -> tuple[DataStore, list
 
 
 def check_removal_sent(writer: FeedWriter, store: DataStore, number: int, path: bytes, owner: str) -> None:
-    """Raises: Conflict when an inode was removed here and its owner, who keeps removed files, has not received that
-    yet."""
+    """Raises: Conflict if the inode's removal is still queued here, so that it is not in the owner's trash yet."""
     if committed_mode(writer, store, number) is not None and writer.reader.tree.find(path, owner or None) is None:
         raise Conflict(
             f"{shown_path(path)} was removed here, and {store.owner} has not received that yet",
@@ -165,7 +164,7 @@ class Planner:
         self.add(set_content=change, expectations=[self.expected_content(file)])
 
     def unlink(self, change: feed_pb2.Unlink, *needed: feed_pb2.Expectation) -> None:
-        """Take a name away. Another member may hear of that long after it, and have changed the file: then it stays."""
+        """Remove a name. If the file has changed by the time that another owner commits this, the file stays."""
         lost = self.child(change.parent, change.name) if needed or self.store.owner != self.writer.own_domain else None
         expectations = [*needed]
         if lost is not None and stat.S_ISREG(lost.mode) and lost.link_count == 1:
@@ -190,8 +189,8 @@ class Planner:
     def begin_replacing(self, parent: int, name: bytes, replaced: Node) -> bytes:
         """The temporary name under which to create a file that is then renamed over `replaced`.
 
-        Renaming that to itself changes nothing, but is refused if it may not be replaced, and the create with it
-        (docs/protocol/write-queue.md).
+        Also plans a rename of `replaced` to itself, as a probe: it changes nothing, but if the file may not be replaced
+        the owner refuses it, and the create with it (docs/protocol/write-queue.md).
         """
         self.rename(replaced.number, (parent, name), (parent, name), replaced)
         probe = self.changes[-1].operation
@@ -227,7 +226,7 @@ class Planner:
         return number
 
     def restored_directory(self, names: list[bytes]) -> int:
-        """As `directory` makes it, but each that was removed gets the attributes that it had last."""
+        """As `directory` with `make`, but a folder that was removed gets its last attributes back."""
         reader, store = self.writer.reader, self.store
         query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
         for depth, name in enumerate(names):

@@ -16,8 +16,8 @@ NEW_FILE_MODE = 0o644
 
 
 def plan_put_many(plan: Planner, names: list[bytes], request: control_pb2.PutMany) -> None:
-    """Have all of them there. What is there already as asked changes nothing, so the same request can be planned again
-    after a part of it was done. Raises: as `plan_put`, for the first that cannot be."""
+    """Plan each file of the request. Those that already match are skipped, so a partly done request can be planned
+    again. Raises: as `plan_put`, for the first that fails."""
     further: defaultdict[bytes, list[Node | None]] = defaultdict(list)
     for file in request.files:
         file.owner = request.owner
@@ -86,8 +86,10 @@ def plan_put(
 
 
 def _check_quota(plan: Planner, request: control_pb2.PutFile) -> None:
-    """A file that replaces a name needs room in full, while `put` has checked its growth alone. Raises: Refused, upon
-    which `put` sends each file by itself; the owner's refusal would end the run."""
+    """A new inode that replaces a file needs quota for its full size, while `put` has checked only the growth.
+
+    Raises: Refused. `put` then sends each file by itself, whereas the owner's refusal would end the run.
+    """
     writer, store = plan.writer, plan.store
     if request.content.size_bytes and (store.limits.quota_bytes or store.limits.member_quotas):
         used = writer.files_by_member.of(writer.reader, store)
@@ -127,7 +129,7 @@ def _create(
 
 
 def _add_layout(plan: Planner, request: control_pb2.PutFile) -> None:
-    """To the operation that was planned last: it brings the content. Without a layout the version is there already."""
+    """Attach the request's layout to the last planned operation. A request without one names an existing version."""
     if request.HasField("layout"):
         plan.changes[-1].layout.CopyFrom(request.layout)
         plan.changes[-1].pages.extend(request.pages)
@@ -161,8 +163,8 @@ def _put_name(
     request: control_pb2.PutFile,
     content: feed_pb2.Content | None,
 ) -> None:
-    """One more name of a file that is there, or is made by this plan. The old name goes only if that file has its
-    `content`."""
+    """Plan a hard link to a file that exists or that this plan creates. A file under that name is removed only if the
+    linked file has `content`."""
     first = _names_in(plan, request.same_file, request.owner)
     number = plan.number_at(first)
     if number is None:

@@ -102,10 +102,10 @@ def _removed_of(writer: FeedWriter, store: DataStore, shown: bytes, path: bytes)
 
 
 def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tuple[bytes, _GoneRow]]:
-    """What stands no more at its path, with the path of its folder inside the DataStore.
+    """The removed inodes that are missing from their paths, each with its folder's path inside the DataStore.
 
-    A folder whose name another folder has now is not missing itself: what it held and the other one does not is. Of the
-    removed folders above the path `asked`, too, it is what they held.
+    If another folder has taken a removed folder's name, the result has the children that the new one lacks instead.
+    Removed folders above the path `asked` are also replaced by their children.
     """
     tree = writer.reader.tree
     folders: dict[int, bytes] = {}
@@ -162,8 +162,8 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
 
 
 class _Removal(NamedTuple):
-    """`filled`: the change that gave it its last content. `is_save`: the next one of its name existed already, as when
-    a program saves by renaming."""
+    """`filled`: the change that wrote the inode's last content. `is_save`: its successor under that name existed
+    already, as when a program saves by renaming."""
 
     filled: int
     change: int
@@ -234,10 +234,10 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
 
 
 class _Restore:
-    """Plans the return of what was removed between two changes, each inode as it was when it went.
+    """Plans the restore of what was removed between two changes, each inode as it was at its removal.
 
-    `made`: the folders that the plan makes. `brought`: all that it makes, and what stands there already, by the
-    numbers that they had. `copied_at`, unless 0: the files that stayed are copied too, as that change left them.
+    `made`: the folders that the plan creates. `brought`: old -> new number of each inode that it creates or finds
+    restored. `copied_at`, unless 0: files that were not removed are copied too, as of that change.
     """
 
     def __init__(self, plan: Planner, changes: tuple[int, int], made: set[int], *, copied_at: int) -> None:
@@ -248,7 +248,7 @@ class _Restore:
         self._links: defaultdict[int, list[tuple[bytes, int, int]]] = defaultdict(list)  # as rows of `gone`, by folder
 
     def bring_tree(self, top: Kept, names: list[bytes]) -> Iterator[None]:
-        """Make what it held and nothing stands for, at a path."""
+        """Restore `top` and everything below it at a path, skipping the names that are taken."""
         for links in removed_links(self._plan, self._changes):
             for link, change in links:
                 self._links[link.parent].append((link.name, bounded(link.inode), change))
@@ -295,7 +295,8 @@ class _Restore:
         yield from ((name, find_kept(self._plan, number)) for name, number, change in rows if change <= self._copied_at)
 
     def _bring(self, kept: Kept, parent: int, name: bytes) -> int:
-        """Make it under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
+        """Restore an inode under a name, unless that is taken. Returns the number to restore its children into; 0:
+        none."""
         plan, (node, content) = self._plan, kept
         if (number := plan.made.get((parent, name))) is not None:
             return number if number in self._made else 0
@@ -319,8 +320,8 @@ class _Restore:
 
 
 def _restore_candidates(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
-    """What stands at its path, then what stood there before, the newest first; empty files, which the trash does not
-    list, last. Raises: NotFound, Conflict."""
+    """The inode at a path, then the earlier ones there, newest first; empty files, which the trash does not list, last.
+    Raises: NotFound, Conflict."""
     writer, path = plan.writer, request.path
     found = [ROOT_NUMBER]
     for depth, name in enumerate(names, 1):
@@ -388,7 +389,7 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
 
 
 def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list[_Removal]]:
-    """Of the inode itself and of everything in it, of which something is kept; a folder at each step."""
+    """The restorable removals of an inode and of everything below it; one folder per step."""
 
     def removed(condition: str, number: int) -> list[tuple[int, _Removal]]:
         """(inode when something was removed from inside it, else 0; its removal)."""
@@ -416,13 +417,14 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
 
 
 def _last_intact(removals: Sequence[_Removal], first: _Removal) -> int:
-    """The change before the first removal that followed the last write of what went from `first` on."""
+    """The last change at which the files removed from `first` on were complete: just before the first removal that
+    followed their last write."""
     filled = max(one.filled for one in removals if one.change >= first.change)
     return max(first.change, min((one.change for one in removals if one.change > filled), default=0)) - 1
 
 
 def _first_of_last_burst(removals: Sequence[_Removal]) -> _Removal:
-    """The first of those that follow each other up to the last without a pause."""
+    """The first removal of the last burst, in which no pause is longer than `PAUSE_NS`."""
     changes, times_ns = array("q", (one.change for one in removals)), array("q", (one.at_ns for one in removals))
     ordered = sorted(range(len(removals)), key=changes.__getitem__, reverse=True)
     first = ordered[0]

@@ -1,6 +1,6 @@
-"""Restores further names (hard links): of removed files, and of files that kept another one.
+"""Restores hard links: of removed files, and of files that kept another name.
 
-Only the entries that removed these names have them.
+The removal of a name that was not a file's last is recorded only in its entry, so these functions read entries.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import Conflict, NotFound
 from collective.wire import feed_pb2
 
-PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
+PAUSE_NS = 600 * 10**9  # removals with a longer pause between them are not restored together
 
-ENTRIES_BEFORE = 16  # the removal of a name that was not a file's last is noted nowhere else: it may be the first
+ENTRIES_BEFORE = 16  # searched before the first recorded removal: hard links may have been removed earlier
 RENAME_NS = 1_000_000_000  # git and mail programs rename by a link and, at once, an unlink
 _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
 
@@ -53,12 +53,12 @@ def bring_second_names(
     since_ns: int,
     elsewhere: bool,
 ) -> Iterator[None]:
-    """Link the files that a plan restores under the other names that were removed between two changes; an entry at each
-    step. And files that kept a name elsewhere, under those that they had in the restored folders. These, and all that
-    went before the first change, must have been removed after `since_ns`.
+    """Restore the hard links that were removed between two changes; one entry per step.
 
+    These are the other names of the restored files, and the names in restored folders of files that kept a name
+    elsewhere. The latter, and all removals before the first change, count only after `since_ns`.
     `brought`: earlier -> new inode number of every restored file and folder. `elsewhere`: only names inside restored
-    folders. Names whose removal a snapshot has replaced are not known any more.
+    folders. Removals that a snapshot has replaced are not known any more.
     """
     first, last = (change // CHANGES_PER_SEQ for change in changes)
     seq = max(0, first - ENTRIES_BEFORE)
@@ -83,9 +83,11 @@ def bring_second_names(
 def bring_names_alone(
     plan: Planner, names: list[bytes], to_names: list[bytes], destination: bytes, since_ns: int = 0
 ) -> Iterator[None]:
-    """Restore files that kept other names: under the name at a path, restored to `destination` (its names are
-    `to_names`), or under those that went last from inside the folder that stands there, not before `since_ns`. An entry
-    or a page of names at each step."""
+    """Restore hard links of files that kept another name; one entry or page of names per step.
+
+    If the path `names` is free, the link that was there is restored to `destination` (whose names are `to_names`). If
+    it is a folder, the links last removed from below it are restored in place, as far back as `since_ns`.
+    """
     try:
         existing = plan.number_at(names) if names else ROOT_NUMBER
     except (Conflict, NotFound):  # its folder is gone
@@ -124,10 +126,10 @@ def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: P
 def _removed_names(
     plan: Planner, folders: Set[int], wanted: bytes | None = None, since_ns: int = 0
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
-    """Names that went last from `folders`, of files that kept others, the newest first; or the `wanted` one.
+    """The hard links last removed from `folders` whose files kept another name, newest first; or the `wanted` one.
 
-    Such a removal is noted in its entry alone. An entry at each step, the newest first. With `since_ns`, when they only
-    accompany removed files, not the old names of renames.
+    Reads one entry per step, newest first. With `since_ns`, a link followed at once by an unlink counts as a rename,
+    and is left out.
     """
     found: list[feed_pb2.Unlink] = []
     last_ns = 0
@@ -172,7 +174,7 @@ def _folders_in(plan: Planner, number: int) -> set[int]:
 
 
 def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedMap[int], since_ns: int) -> bool:
-    """Whether it took a name in a restored folder from a file that kept another."""
+    """Whether an operation removed a name in a restored folder, of a file that kept another name."""
     return (
         operation.HasField("unlink")
         and operation.unlink.parent in brought
@@ -182,8 +184,8 @@ def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedMa
 
 
 def _kept_another_name(plan: Planner, removal: feed_pb2.Unlink, *, outside: Container[int] | PackedMap[int]) -> bool:
-    """Whether the unlinked inode is a file that still exists, or is in the trash under another name `outside` some
-    folders. What was removed from these comes back with them, or is meant to stay removed."""
+    """Whether the unlinked inode is a file that still exists, or is in the trash under another name that is not below
+    the folders in `outside`. Files removed from those are restored with them, or are meant to stay removed."""
     if (mode := committed_mode(plan.writer, plan.store, bounded(removal.inode))) is not None:
         return not stat.S_ISDIR(mode)
     query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"

@@ -65,7 +65,7 @@ def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.Fi
     current = control_pb2.FileVersion(size_bytes=node.size_bytes, mtime_nanoseconds=node.mtime_ns, current=True)
     if row is not None and (row[2], row[3]) == (node.version_id, node.mtime_ns):
         current.seq, current.actor = row[0], row[1]
-    return current  # without a name while it is only queued here
+    return current  # without seq and actor while it is only queued here
 
 
 def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: Node | None) -> list[int]:
@@ -111,7 +111,7 @@ def _content(
 ) -> tuple[feed_pb2.Content, int, int]:
     """(content, mtime, inode) of the version asked for."""
     known = [one for one in list_versions(writer, request.path, request.owner) if not one.current]
-    # programs that save over a file empty it first: without a name that moment is not what a user wants back
+    # programs truncate a file before they overwrite it: an empty version is restored only if asked for by number
     filled = [one for one in known if one.size_bytes] or known
     wanted = [one for one in known if one.seq == request.seq] if request.seq else filled[:1]
     if not wanted:

@@ -1,4 +1,4 @@
-"""What must hold before this home deletes anything: all that may need a chunk has arrived or was returned."""
+"""What must hold before this home deletes anything: every entry that may need a chunk has arrived or was returned."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def owners_lacking_entries(writer: FeedWriter) -> set[str]:
 
 
 def owners_of_missing_snapshots(writer: FeedWriter, adopted: Container[bytes]) -> set[str]:
-    """Other members of whose versions this home may hold some without knowing them. Of a purged one only the DataStores
-    count that are being `adopted`."""
+    """Other owners whose snapshot is missing here, so that this home may hold versions that it does not know. Purged
+    DataStores count only if they are in `adopted`."""
     reader, own = writer.reader, writer.own_domain
     kept = (store for store in reader.datastores() if store.feed_id in adopted or not reader.is_purged(store.owner))
     lacking = (store for store in kept if store.owner != own and lacks_snapshot(reader, store.feed_id))
@@ -57,7 +57,8 @@ def owners_of_missing_snapshots(writer: FeedWriter, adopted: Container[bytes]) -
 
 
 def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:
-    """Equal as long as no entry was taken back: what was released stays so. Each row begins with the feed's owner."""
+    """A value that changes whenever a feed is rolled back, which may undo a release. Each row begins with the feed's
+    owner."""
     return frozenset(
         writer.database.rows(
             "SELECT f.owner, f.feed_id, e.number, e.epoch_id FROM epochs e JOIN feeds f ON f.id = e.feed"
@@ -72,5 +73,5 @@ def is_round_due(writer: FeedWriter) -> bool:
 
 
 def note_round(writer: FeedWriter) -> None:
-    """It did just now."""
+    """Record that a deletion round has just ended."""
     writer.database.set_meta("deletion_round", running_seconds(writer))

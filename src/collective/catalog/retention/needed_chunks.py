@@ -1,21 +1,21 @@
 """Which chunks on this home's nodes are needed, and by what; and which of the others a version listed.
 
-Needed is what is listed by
+A chunk is needed if it is listed by
 - a version that is not released, and that this home holds, wrote, or is to hold;
 - a copy that this home gave up, while no member holds the version: repair and adoption read from it;
 - a change that waits here for its owner, or was refused and is still readable;
 - a released version that such a change names, or that the contents in a mount's journal build on;
-- a layout of an entry that was taken back: its owner will sign it anew.
-Not needed is a surplus copy of another member's version (retention/surplus_copies).
+- a layout of an entry that was rolled back: its owner will sign it again.
+A surplus copy of another member's version is not needed (retention/surplus_copies).
 
-They are read in this order, since that is how a content moves from one to the next; what begins to need a chunk
-meanwhile tells the guard (transfer/nodes/chunk_guard).
+These sources are read in the order in which a content moves through them. Code that starts to use a chunk during the
+search notifies the guard (transfer/nodes/chunk_guard).
 
 Every page of what this home wrote or says it holds must be here. One that is missing in an own DataStore stops the
-search. In another member's it was lost with a database, or that owner made the version up, and nothing here tells
-which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`). So it is for
-an owner who has not taken back its entries that were rolled back here: they may name any of its versions. And so it
-is while the snapshot of a DataStore is missing here, and for an adopted version that this home states as lost.
+search. In another member's DataStore, the page was lost with a database or the owner invented the version; this home
+cannot tell which. So every chunk that the page may list is held back, and the rest is deleted (`_Search.hold_back`).
+The same applies while rolled-back entries have not been returned to their owner, since they may name any of its
+versions; while a DataStore's snapshot is missing here; and for an adopted version that this home states as lost.
 """
 
 from __future__ import annotations
@@ -64,14 +64,17 @@ class Chunks(Protocol):
 
 @dataclass
 class Garbage:
-    """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
-    its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
+    """What a search found, besides the unneeded chunks themselves.
+
+    `listed`: the unneeded chunks that a released version lists.
+    `done`: (store, version, pages that nothing else uses) of released versions that have no chunk left.
+    `surplus`: copies to give up. `awaited`: holders that must be in step before more copies become surplus.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
-    `held_back_bytes`: what stays only for the members `lacking_lists`, or for adopted `lost_lists`, as the module says;
-    `own_held_back_bytes`: the part of it that own versions list. `lost_lists`: versions in own DataStores that lack a
-    page and are stated as lost; filled also when the search raises.
-    `last_readable`: chunks of copies that were given up, while none of their holders can be relied on.
-    `awaited`: the members that hold copies which would be surplus here if all were in step."""
+    `held_back_bytes`: what stays only because of the owners in `lacking_lists`, or because of `lost_lists`.
+    `own_held_back_bytes`: the part of that which own versions list.
+    `lost_lists`: versions in own DataStores that lack a page and are stated as lost; set even if the search raises.
+    `last_readable`: chunks of copies that were given up, while none of the holders can be relied on.
+    """
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
@@ -151,8 +154,8 @@ def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Versi
 
 
 def _version_batches(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
-    """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, gave it up,
-    wrote it)."""
+    """Versions in order: (store, version, layout, and whether this home states it, is assigned it, holds it, gave it
+    up, wrote it)."""
     query = (
         f"SELECT v.feed_id, v.version_id, v.layout, {STATED_HERE}, {PLACED_HERE}, EXISTS (SELECT 1 FROM held h"
         f" WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id), {_GIVEN_UP}, v.writer = ?1"
@@ -171,8 +174,8 @@ def _list_is_lost() -> NotFound:
 
 
 class _Search:
-    """What is needed, taken out of `chunks`; the names of its pages out of `pages`. `named`: versions that stay though
-    they are released. `lacking`: other members' DataStores in which a list of something needed is missing."""
+    """The mark phase: removes needed chunks from `chunks`, and needed pages from `pages`. `named`: released versions
+    that are still needed. `lacking`: other members' DataStores in which a needed manifest is missing."""
 
     def __init__(self, writer: FeedWriter, chunks: Chunks, pages: set[bytes], named: set[bytes]) -> None:
         self._writer = writer
@@ -189,7 +192,8 @@ class _Search:
     def _keep(
         self, store_id: bytes, layout: feed_pb2.Layout, *, must_be_here: bool = False, needs_chunks: bool = True
     ) -> int:
-        """The bytes of those of its chunks that nothing needed before. Raises: as `find_unneeded`."""
+        """Mark a version as needed; returns the bytes of its chunks that were not marked before. Raises: as
+        `find_unneeded`."""
         if self._pages:
             self._pages.difference_update(layout.pages, layout.key_pages)
         before = self._chunks.total_bytes
@@ -207,7 +211,7 @@ class _Search:
         return before - self._chunks.total_bytes
 
     def taken_back(self) -> None:
-        """Versions of entries that a later epoch left behind, and that did not come again yet."""
+        """Mark the versions of superseded entries that are not signed again yet."""
         query = "SELECT a.feed_id, a.entry FROM abandoned a JOIN datastores d USING (feed_id)"
         with self._writer.database.each(query) as rows:
             for feed_id, raw in rows:
@@ -266,7 +270,7 @@ class _Search:
         return set(dropwhile(lambda store_id: not reader.store(store_id).adopts, by_age))
 
     def hold_back(self, found: Garbage) -> Iterator[None]:
-        """Take out what a missing list may name: all but the chunks that are known to be of other owners alone.
+        """Mark every chunk that a missing manifest may list: all but those known to belong only to other owners.
 
         Chunk keys differ by DataStore. Two share chunks only where a folder became a DataStore of the same owner, or a
         removed member's was adopted: so a removed member's versions do not show whose a chunk is.

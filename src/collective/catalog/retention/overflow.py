@@ -20,7 +20,7 @@ from collective.core.sizes import MIB
 from collective.wire import feed_pb2
 
 OVERFLOW = "overflow"  # in a DataStore's metadata: "yes"
-LEAST_BYTES = MIB  # smaller ones give little room, and are what media servers look at most
+LEAST_BYTES = MIB  # smaller files free little space, and media servers read them most
 MOST_OPENED = 10_000  # that are remembered; the others count as opened when they were changed
 LOOKED_AT_ONCE = 1024
 _OPENED = "opened "  # then the store's number and the inode's, in `meta`; the value is when (seconds since 1970)
@@ -51,9 +51,9 @@ def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
 def longest_unopened(
     writer: FeedWriter, store: DataStore, limit: int | None = LOOKED_AT_ONCE
 ) -> Iterator[tuple[float, bytes, int]]:
-    """(when it was opened, version id, plain bytes) of what this home holds of a DataStore and may leave it: first what
-    was removed or overwritten, or cannot be read here, then the longest unopened. `limit` None: all. Reads every
-    version: not for event loops."""
+    """(when it was opened, version id, plain bytes) of the versions that may leave this home. Removed, overwritten and
+    unreadable ones come first, then the least recently opened. `limit` None: all. Reads every version: not for event
+    loops."""
     rows = writer.database.rows(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"

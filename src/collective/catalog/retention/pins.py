@@ -1,4 +1,4 @@
-"""Files and folders that this home keeps whole on its own nodes, whoever else is to have copies.
+"""Files and folders that this home keeps whole on its own nodes, wherever else they are placed.
 
 A pin is on an inode, so it goes along when the file or folder is renamed. Such copies are stated like others; they are
 not placed, so their owner makes no fewer elsewhere.
@@ -120,8 +120,8 @@ def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]
 
 
 def search_state(writer: FeedWriter, one: Pinned) -> object:
-    """Changes with the tree of a pin's DataStore, and with which of its copies this home has lost. Their number would
-    not do: a repair may hide a loss."""
+    """A value that changes with the feed of a pin's DataStore, and with the set of its copies that this home has lost.
+    A count would not do: a repair could offset a loss."""
     query = (
         "SELECT group_concat(hex(version_id)) FROM stated_copies INDEXED BY stated_copies_lost"
         " WHERE domain = ? AND feed_id = ? AND held = 0"

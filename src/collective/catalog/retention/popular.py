@@ -1,6 +1,6 @@
-"""Files that this home's mounts read on two days. It keeps them whole on its own nodes while it has room.
+"""Files that this home's mounts read on two days. It keeps them whole on its own nodes while it has space.
 
-    read --again on a later day--> popular --room is needed, and it was read longest ago--> forgotten
+    read --again on a later day--> popular --space is needed, and it was read longest ago--> forgotten
       |--not again for a month--> forgotten
 
 As with pins, this is on an inode, such copies are stated and not placed, and they are no surplus.
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 
-FREE_PART = 5  # one part in so many of the nodes' room stays free of popular copies
+FREE_PART = 5  # one part in so many of the nodes' capacity stays free of popular copies
 PAUSE_SECONDS = 6 * 3600  # a film that ends after midnight was not watched on two days
 REMEMBERED_SECONDS = 30 * 86400
 MOST_FILES = 2000  # that were read once, and as many popular ones: each of them is looked at every minute
@@ -45,17 +45,17 @@ def is_later_day(first: float, now: float) -> bool:
 
 
 def lacking_room(free_bytes: int, total_bytes: int) -> int:
-    """How many bytes must go until as much is free as popular copies leave; negative when there is more."""
+    """How many bytes must be freed to restore the reserve of `FREE_PART`; negative if more is free."""
     return -(-total_bytes // FREE_PART) - free_bytes
 
 
 def has_room(size_bytes: int, free_bytes: int, total_bytes: int) -> bool:
-    """Whether a popular copy may be made on nodes with so much room."""
+    """Whether a popular copy may be made on nodes with this free space and capacity."""
     return total_bytes > 0 and lacking_room(free_bytes - size_bytes, total_bytes) <= 0
 
 
 def longest_unread(files: Iterable[PopularFile], wanted_bytes: int) -> list[PopularFile]:
-    """Which files go so that this much room comes back, or all that give any."""
+    """The least recently read files whose copies free `wanted_bytes`, or all that free anything."""
     going = []
     for file in sorted((one for one in files if one.is_here and not one.is_placed), key=lambda one: one.read_at):
         if wanted_bytes <= 0:
@@ -116,14 +116,14 @@ def popular_files(writer: FeedWriter) -> list[PopularFile]:
 
 
 def forget_longest_unread(writer: FeedWriter, wanted_bytes: int) -> set[tuple[bytes, bytes]]:
-    """Room is needed: keep the files that `longest_unread` names no more for this reason; their (store, version)."""
+    """Stop keeping the files that `longest_unread` selects, to free space; returns their (store, version)."""
     going = longest_unread(popular_files(writer), wanted_bytes) if wanted_bytes > 0 else []
     _forget(writer, [file.key for file in going])
     return {(file.store.feed_id, file.version_id) for file in going}
 
 
 def forget_other_stores(writer: FeedWriter, stores: Collection[int]) -> None:
-    """The configuration asks for popular copies in these DataStores (numbers) alone."""
+    """Forget the popular files outside these DataStores (numbers), which the configuration names."""
     places = writer.database.meta_with_prefix(POPULAR)
     _forget(writer, [POPULAR + place for place in places if int(place.split()[0]) not in stores])
 

@@ -36,7 +36,7 @@ SCANNED_AT_ONCE = 4096
 MAX_NAMES_COMPARED = 16  # of a file with hard links: each takes two queries for each content
 ALL_OF_THEM = -1  # instead of an age: whatever ended, up to now
 
-Ended = tuple[int, int]  # (inode, the last change by which contents of it ended that go)
+Ended = tuple[int, int]  # (inode, change): the inode's contents that ended up to this change are to go
 
 # Whether a row h of `history` is in the trash. A file whose name another file has now is an earlier version of that.
 _IN_TRASH = (
@@ -51,9 +51,11 @@ _REMOVED_BY = "(SELECT change FROM gone g WHERE g.store = h.store AND g.inode = 
 
 @dataclass(frozen=True)
 class Rule:
-    """How long a DataStore keeps earlier contents. `newest`: so many of a file that stands stay whatever their age.
-    `last_seq`: what ended after this entry stays. `removed_only`: what is not in the trash stays. `inodes`, up to
-    `AT_ONCE`: the contents of all others stay."""
+    """How long a DataStore keeps earlier contents.
+
+    `newest`: so many earlier contents of an existing file stay, whatever their age. `last_seq`: contents that ended
+    after this entry stay. `removed_only`: only the trash is affected. `inodes`: only these are, at most `AT_ONCE`.
+    """
 
     keep_seconds: int
     newest: int = 0
@@ -64,8 +66,8 @@ class Rule:
 
 @dataclass(frozen=True)
 class GivenUp:
-    """Contents that went (a folder has none), the plain bytes of versions released, and up to which change was
-    looked."""
+    """How many contents were forgotten (folders do not count), the plain bytes released, and the last change
+    examined."""
 
     contents: int = 0
     size_bytes: int = 0
@@ -98,8 +100,8 @@ def waits_for(writer: FeedWriter, store_id: bytes) -> list[str]:
 
 
 def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int) -> list[Ended]:
-    """The next `AT_ONCE` contents that may go and one more, by the changes that ended them, past `after`. Within the
-    signing transaction."""
+    """The next `AT_ONCE` + 1 contents whose retention is over, ordered by the change that ended them, past `after`.
+    Inside the signing transaction."""
     if rule.keep_seconds == ALL_OF_THEM:
         last = writer.reader.head(store.feed_id).seq
     else:
@@ -120,9 +122,9 @@ def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int) -> list[
 
 
 def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, newest: int) -> bool:
-    """Whether a content is one of the newest earlier ones of the file that stands at its place. Programs that save by
-    writing beside and renaming over make a new inode each time: the place counts, not the inode. A file's contents
-    also stay behind a link or folder that took its name."""
+    """Whether a content is among the `newest` earlier ones of an existing file. The path counts, not the inode:
+    programs that save by renaming make a new inode each time. A file's contents also stay if a link or folder took its
+    name."""
     last = writer.database.value(
         "SELECT CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode = ?"
         " ORDER BY change DESC LIMIT 1",
@@ -164,7 +166,8 @@ def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]
 
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:
-    """What giving up all earlier contents of these inodes (None: of all) would bring; about, where copies share one."""
+    """What giving up all earlier contents of these inodes (None: of all) would free; an estimate if copies share
+    versions."""
     ((files, size_bytes),) = writer.database.rows(
         f"SELECT {COUNT_FILES}, sum(CASE WHEN h.version_id IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
@@ -258,8 +261,8 @@ _UNNAMED = f"NOT v.released AND NOT (SELECT {LIVE} FROM feeds f WHERE f.feed_id 
 
 
 def unnamed(writer: FeedWriter, store_id: bytes) -> Iterator[list[bytes]]:
-    """Versions of an own DataStore that nothing names, and that were laid out a day of running ago. Reads every row, a
-    portion at each step: not for event loops. What is found is judged again where it is released."""
+    """Unreferenced versions of an own DataStore that are at least a day of running old. Reads every row, a batch per
+    step: not for event loops. `release_unnamed` checks each again."""
     after = b""
     while True:
         rows = writer.database.rows(
@@ -295,8 +298,8 @@ def unnamed_missing_at(writer: FeedWriter, store: DataStore, member: str) -> lis
 
 
 def withdraw_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes], member: str) -> None:
-    """Take those of up to `AT_ONCE` versions off a member that still nothing names. They are never sent; until their
-    release they would reserve room there, and a host without the key would wait for them."""
+    """Remove a member from the placements of up to `AT_ONCE` versions, if they are still unreferenced. They are never
+    sent; until their release they would reserve space there, and a host without the key would wait for them."""
     with writer.database.change():
         placements = [
             feed_pb2.Placement(version_id=version, members=others)

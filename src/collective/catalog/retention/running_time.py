@@ -20,12 +20,12 @@ _ABSENT = "absent_node "  # in `meta`, before an address
 
 
 def running_seconds(writer: FeedWriter) -> int:
-    """How long this home's coordinator has run, in all its lives."""
+    """How long this home's coordinator has run, summed over restarts."""
     return writer.database.meta("running_seconds") or 0
 
 
 def note_running(writer: FeedWriter, seconds: int) -> int:
-    """It ran so much longer; how long in all. Heads are noted when their day is over."""
+    """Add to the running time, and return the total. Records each own store feed's head once per day of running."""
     with writer.database.change():
         writer.database.increment("running_seconds", seconds)
         now = running_seconds(writer)

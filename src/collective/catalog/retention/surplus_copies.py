@@ -25,8 +25,8 @@ Version = tuple[bytes, bytes]
 def members_to_keep(
     writer: FeedWriter, version: Version, placed: Sequence[str], replicas: int, in_step: Container[str]
 ) -> list[str]:
-    """Who keeps a version of an own DataStore that is placed on more members than it asks for: its writer, the owner,
-    then the others in order. All of `placed` until so many of them are known to hold it."""
+    """The members that keep an over-replicated version of an own DataStore: its writer, the owner, then the others in
+    order. All of `placed` until enough of them are known to hold it."""
     first = [domain for domain in (placed[0], writer.own_domain) if domain in placed]
     kept = list(dict.fromkeys([*first, *(one for one in placed if holds(writer, version, one, in_step))]))
     kept = kept[: max(replicas, len(set(first)))]
@@ -66,8 +66,8 @@ def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[
 
 
 def holds(writer: FeedWriter, version: Version, domain: str, in_step: Container[str]) -> bool:
-    """Whether a member is known to hold a version now. None is whose member record names a silent node: that disk may
-    have died, and nothing is stated as lost meanwhile."""
+    """Whether a member is known to hold a version now. Not if its member record lists a silent node: that disk may have
+    died, and nothing is stated as lost meanwhile."""
     if domain != writer.own_domain and domain not in in_step:
         return False
     row = writer.database.row(

@@ -17,7 +17,7 @@ from collective.catalog.retention.needed_chunks import Chunks, Garbage, newest_c
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.core.layout import ids_in_page
 
-LISTED_SECONDS = DAY_SECONDS  # a net against our own mistakes, unless space is short
+LISTED_SECONDS = DAY_SECONDS  # a safety margin against bugs, unless space is short
 UNLISTED_SECONDS = 7 * DAY_SECONDS  # an upload that was begun and is still to be committed
 POSTPONED_SECONDS = 7 * 3600  # no divisor of a day, so that a holder which runs a few hours daily is met
 ROWS_PER_SLICE = 1024
@@ -35,7 +35,7 @@ class PendingDeletion:
 
 
 def note_found(writer: FeedWriter, chunks: Chunks, found: Garbage) -> Iterator[None]:
-    """Keep what a search left over. One change each step."""
+    """Record the unneeded chunks that a search found; one transaction per step."""
     now = running_seconds(writer)
     query = "SELECT chunk_id FROM unneeded_chunks WHERE chunk_id > ? AND NOT deleted ORDER BY chunk_id"
     for rows in writer.database.batches(query, after=(b"",), size=ROWS_PER_SLICE):
@@ -78,7 +78,7 @@ def due(writer: FeedWriter, now_wall: float, limit: int, *, is_full: bool) -> li
 
 
 def leaving(writer: FeedWriter) -> PendingDeletion:
-    """What is on its way out."""
+    """Totals of the chunks that wait for deletion."""
     now = running_seconds(writer)
     ((size_bytes, first_due),) = writer.database.rows(
         "SELECT coalesce(sum(size_bytes), 0), min(since + CASE WHEN was_listed THEN ? ELSE ? END)"
@@ -91,8 +91,8 @@ def leaving(writer: FeedWriter) -> PendingDeletion:
 
 
 def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterable[bytes]) -> None:
-    """Chunks that are about to be deleted, and others that something began to need. One that the next search still
-    finds begins its wait anew."""
+    """Mark `chunk_ids` as deleted, before their deletion, and forget the `needed` ones. A chunk that the next search
+    still finds starts its wait again."""
     now = running_seconds(writer)
     with writer.database.change():
         writer.database.execute_many(
@@ -116,10 +116,10 @@ def deleted_among(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> list[bytes]
 
 
 def note_done(writer: FeedWriter, found: Garbage, is_kept: Callable[[bytes], bool]) -> Iterator[None]:
-    """Of released versions nothing is left on the nodes: their lists go, and then the note that they are here.
+    """Delete the pages and the `held` rows of released versions that have no chunk left on the nodes.
 
-    `is_kept`: whether something began to need a chunk since the search; it may use the same list. A list of holes
-    names no chunk: any content that came since may use it.
+    `is_kept`: whether a chunk has become needed since the search; its new version may use the same page. A page of
+    holes lists no chunk, so any version added since may use it.
     """
 
     def may_be_used(store_id: bytes, version_id: bytes) -> bool:
@@ -152,7 +152,7 @@ def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> se
 
 
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:
-    """Tickets were signed that hold for longer than unlisted chunks are kept: what comes by them stays as long."""
+    """Record upload tickets that outlast `UNLISTED_SECONDS`. Chunks found since are kept until those tickets expire."""
     now = running_seconds(writer)
     with writer.database.change():
         writer.database.execute("DELETE FROM long_uploads WHERE expires_ms <= ?", int(now_wall * 1000))

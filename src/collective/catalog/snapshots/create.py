@@ -68,7 +68,8 @@ def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
 
 
 def _delete_unused_blocks(writer: FeedWriter, store_id: bytes) -> None:
-    """Those of failed attempts and of released snapshots, unless they stand for dropped entries; in slices."""
+    """Delete the blocks of failed attempts and of released snapshots, in batches; except those that replace dropped
+    entries."""
     while writer.database.execute(
         "DELETE FROM snapshot_blocks WHERE rowid IN (SELECT b.rowid FROM feeds f JOIN snapshot_blocks b USING (feed_id)"
         " WHERE f.feed_id = ? AND b.base_seq <> f.dropped_seq"
@@ -82,7 +83,8 @@ def _delete_unused_blocks(writer: FeedWriter, store_id: bytes) -> None:
 def point_to(
     writer: FeedWriter, store_id: bytes, base: feed_pb2.Position, public: feed_pb2.Layout, encrypted: feed_pb2.Layout
 ) -> None:
-    """Append the entry that lays both versions out. Of the earlier snapshots the best stays, unless it is lost."""
+    """Append the entry that points to a new snapshot and has both layouts. It releases the earlier snapshots except the
+    best, and that one too if it is lost."""
     pointer = feed_pb2.SnapshotPointer(base=base, public_version=public.version_id, sealed_version=encrypted.version_id)
     with writer.database.change():
         earlier = sorted(kept_snapshots(writer.reader, store_id), key=Snapshot.rank)

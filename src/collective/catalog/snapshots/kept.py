@@ -48,8 +48,9 @@ def kept_snapshots(reader: Reader, store_id: bytes, least_base_seq: int = 0) -> 
 
 
 def hosted_copies(reader: Reader, store_id: bytes, members: Set[str], *, as_offered: bool = False) -> int | None:
-    """How many copies these members, without the owner, have of a snapshot for the entries that are dropped here. None
-    while none are dropped: a recovery needs no snapshot. `as_offered`: earlier releases offer only the newest."""
+    """How many of these members, without the owner, hold a snapshot that covers the entries dropped here. None if no
+    entries are dropped: a recovery then needs no snapshot. `as_offered`: members on earlier releases count only for the
+    newest snapshot, the only one that they offer."""
     feed = reader.feed(store_id)
     if feed is None or not feed.dropped_seq:
         return None

@@ -1,7 +1,7 @@
 """When a snapshot stands in for entries: to whom it is offered, what an offer says, and when entries may be deleted.
 
-An offer is the signed entry that points to the snapshot. It lays out both versions, so their bytes can be verified
-wherever they come from.
+An offer is the signed entry that points to the snapshot. It has the layouts of both versions, so their bytes can be
+verified wherever they come from.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ def _offer(entry: ParsedEntry, owner: str, base_seq: int | None = None) -> Offer
 
 
 def unopened_offers(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
-    """For each feed that started from a snapshot without its tree, the oldest one that can give it: not released, not
-    before that one, and readable here now."""
+    """For each feed that started from a snapshot without its tree, the oldest kept snapshot from that base on, if it is
+    readable here now."""
     rows = writer.database.rows(
         "SELECT e.entry, f.owner, min(s.base_seq) FROM feeds f"
         " JOIN snapshots s ON s.feed = f.id AND s.base_seq >= f.dropped_seq"

@@ -30,7 +30,8 @@ _UNUSABLE = (
 
 
 def attempt(database: Database, change: Callable[[], str]) -> str:
-    """Make a change, which answers "" or why it changed nothing; the reason when it was skipped. In a transaction."""
+    """Run a change under a savepoint, inside a transaction. Returns "", or why the change was skipped: its own return
+    value, or the error that rolled it back."""
     database.execute("SAVEPOINT attempt")
     try:
         reason = change()

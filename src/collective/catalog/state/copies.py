@@ -12,9 +12,10 @@ from collective.wire import feed_pb2
 
 
 def apply_statement(database: Database, domain: str, change: feed_pb2.Holding, own: str = "") -> str:
-    """Take up what a member says it holds of a store; answers as `attempt` wants it. Raises: Refused.
+    """Apply a member's holding statement; returns "", for `attempt`. Raises: Refused.
 
-    `own` is this home's domain. Of its own DataStores a new copy counts once its bytes were shown (catalog/proofs).
+    `own` is this home's domain. In its own DataStores a new copy counts once it has passed a challenge
+    (catalog/proofs).
     """
     check_holding(change)
     key = (change.feed_id, domain)
@@ -29,8 +30,8 @@ def apply_statement(database: Database, domain: str, change: feed_pb2.Holding, o
         change.feed_id,
         ids=change.gained_versions if domain != own else (),
     )
-    # A copy that was sent and not shown yet is still in the list, where the sender has passed it. When it is lost, the
-    # statement puts it at the end.
+    # A sent but unproven copy is still in `missing_copies`, behind the sender's cursor. If it is lost, delete that row,
+    # so that the statement adds it again at the end.
     database.execute_many(
         "DELETE FROM missing_copies WHERE domain = ?2 AND feed_id = ?1 AND version_id = ?3 AND seq = (SELECT v.seq"
         " FROM versions v JOIN stated_copies s USING (feed_id, version_id) WHERE v.feed_id = ?1 AND v.version_id = ?3"

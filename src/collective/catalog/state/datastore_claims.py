@@ -53,13 +53,13 @@ def forget_unusable(database: Database, own: str) -> None:
 
 
 def _is_proven(database: Database, domain: str, definition: feed_pb2.DataStoreDefinition) -> bool:
-    """Whether the id is made of the member feed of the one who defines it."""
+    """Whether the DataStore's id derives from the member feed of `domain`."""
     feed_id = database.value("SELECT feed_id FROM members WHERE domain = ?", domain)
     return bool(feed_id and definition.id_salt) and store_feed_id(feed_id, definition.id_salt) == definition.feed_id
 
 
 def _is_missing_own_feed(database: Database, feed_id: bytes) -> bool:
-    """Whether this home wrote the feed, by the heads it kept, and lacks its entries."""
+    """Whether the head files show that this home wrote the feed, while the database lacks its entries."""
     return database.has("SELECT 1 FROM doubts WHERE feed_id = ?", feed_id) or is_given_up(database, feed_id)
 
 

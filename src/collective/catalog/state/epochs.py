@@ -21,7 +21,7 @@ class Epoch:
 
 
 def note_entry(database: Database, feed: int, header: feed_pb2.Header) -> None:
-    """An entry came to the chain: its epoch stands there from its first entry on."""
+    """Record the epoch of an appended entry, if that is the epoch's first."""
     database.execute(
         "INSERT OR IGNORE INTO epochs VALUES (?, ?, ?, ?)", feed, header.epoch_number, header.epoch_id, header.seq
     )
@@ -50,13 +50,13 @@ def entry_hash_at(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int) -> 
 
 
 def is_in_snapshot(reader: Reader, header: feed_pb2.Header) -> bool:
-    """Whether a snapshot stands here for the place that an entry claims: what stood there was checked when it came."""
+    """Whether a snapshot covers an entry's position here. The entry at that position was verified when it arrived."""
     row = reader.database.row("SELECT dropped_seq FROM feeds WHERE feed_id = ?", header.feed_id)
     return row is not None and header.seq <= row[0] and has_place(reader, header.feed_id, header.epoch_id, header.seq)
 
 
 def last_kept_seq(reader: Reader, feed_id: bytes, base: feed_pb2.Position) -> int:
-    """The last seq here that an epoch with this base does not leave behind, as far as that can be known from here."""
+    """The last seq here that survives an epoch with this base, as far as this home can tell."""
     kept = 0
     for epoch in epochs_of(reader, feed_id):
         if epoch.number < base.epoch_number:
@@ -67,8 +67,8 @@ def last_kept_seq(reader: Reader, feed_id: bytes, base: feed_pb2.Position) -> in
 
 
 def seq_of_age(reader: Reader, store_id: bytes, age_seconds: int) -> int:
-    """The last entry of an own DataStore's feed that is surely so old; 0: none is. By the time that this home's
-    coordinator ran since, whatever any clock says: `noted_heads` has each feed's head once a day of running
+    """The last entry of an own DataStore's feed that is certainly so old; 0 if none is. Age is this coordinator's
+    running time, independent of any clock: `noted_heads` records each head once per day of running
     (catalog/retention/running_time)."""
     row = reader.database.row(
         "SELECT epoch_number, epoch_id, seq FROM noted_heads WHERE feed_id = ?"
@@ -80,16 +80,18 @@ def seq_of_age(reader: Reader, store_id: bytes, age_seconds: int) -> int:
     if row is None:
         return 0
     noted = feed_pb2.Position(epoch_number=row[0], epoch_id=row[1], seq=row[2])
-    return last_kept_seq(reader, store_id, noted)  # what a later epoch left behind came again, and is younger
+    return last_kept_seq(reader, store_id, noted)  # superseded entries were signed again, so they are younger
 
 
 def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None) -> int:
-    """The seq after which our chain has news for a member whose head is `theirs`.
+    """The seq after which to send entries to a member whose head is `theirs`.
 
-    Their head on our chain: right after it. Their epoch here, their head past its end: after the end, where the next
-    epoch opens and tells them its base. Another entry of theirs where we have one: ours goes to them, as evidence.
-    Their epoch unknown here: from the first of ours that is not older; they hold what we lack when there is none. Of
-    the root feed all then, which is short: homes that could not reach each other may have opened several epochs.
+    - Their head is on our chain: after it.
+    - Their head is past the end of its epoch here: after that end, where the next epoch's first entry names its base.
+    - They have another entry at one of our positions: from our entry on, as evidence of the fork.
+    - Their epoch is unknown here: from our first epoch that is not older; nothing if there is none.
+
+    In the last case the root feed, which is short, is sent whole: partitioned homes may have opened several epochs.
     """
     if theirs is None or not theirs.seq:
         return 0
@@ -109,8 +111,8 @@ def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None
 
 
 def keep_abandoned(database: Database, entry: ParsedEntry) -> None:
-    """Keep an entry that is not on the chain. Later ones are looked at again after a new one: the removal of a file may
-    have been returned before the file."""
+    """Store a superseded entry. A new one makes the later ones due for replay again: the removal of a file may have
+    been returned before its creation."""
     header = entry.header
     values = header.feed_id, header.epoch_number, header.epoch_id, header.seq, entry.hash, entry.raw
     later = "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed"

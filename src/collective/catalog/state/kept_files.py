@@ -1,9 +1,9 @@
 """Files of append-only DataStores: which of them may not be changed or removed yet.
 
-A file is kept from the moment its content is complete until its DataStore's retention has passed. It may get another
-name in the first ten minutes: programs write beside, and rename when they are done. What backup programs must rewrite
-in their repositories is no data: restic's locks; borg's locks, nonce and index, which it makes anew from the data. They
-are written under such names: a kept file never gets one, since it could be removed then.
+A file is kept from the moment its content is complete until its DataStore's retention has passed. It may be renamed in
+the first ten minutes, since programs write to a temporary name. Housekeeping files of backup repositories are exempt:
+restic's locks, and borg's locks, nonce and index, which borg can rebuild. They are recognized by name, so a kept file
+never gets such a name: it could be removed then.
 """
 
 from __future__ import annotations
@@ -48,16 +48,17 @@ class KeptFiles:
         return bool(size) and not stat.S_ISDIR(mode) and change > self._last_ended()
 
     def is_there(self, number: int) -> bool:
-        """Whether an entry has it."""
+        """Whether the inode is in the committed tree."""
         return self._row(number) is not None
 
     def is_later(self, number: int, other: int) -> bool:
-        """Whether its content, or the folder itself, came after the other's. What no entry has yet is the latest."""
+        """Whether an inode's content (of a folder: its creation) is newer than the other's. Uncommitted inodes are
+        newest."""
         row, earlier = self._row(number), self._row(other)
         return earlier is not None and (row is None or row[3] > earlier[3])
 
     def is_young(self, number: int) -> bool:
-        """Whether it may still get another name. What no entry has yet is young."""
+        """Whether the inode may still be renamed. An uncommitted one may."""
         row = self._row(number)
         return row is None or row[3] > self._last_before(YOUNG_SECONDS)
 
@@ -117,7 +118,7 @@ def _repository(place: tuple[int, bytes], place_of: Callable[[int], tuple[int, b
 
 
 def refusal(store: DataStore) -> str:
-    """The error for an attempt."""
+    """The error message for a change that append-only forbids."""
     days, rest = divmod(store.limits.keep_seconds, 86_400)
     time = format_count(days, "day") if days and not rest else format_count(store.limits.keep_seconds, "second")
     return (

@@ -35,7 +35,7 @@ NOTICE_STAMP = "recovery_notice {} {}"  # in `meta`, by writer and member: the L
 def apply_root_operation(
     database: Database, operation: feed_pb2.RootOperation, seq: int, federation_domain: str, root: x509.Certificate
 ) -> str:
-    """Apply one operation of the root feed; answers as `attempt` wants it. Raises: Refused, Conflict, Corrupt."""
+    """Apply one operation of the root feed; "" or why it was skipped. Raises: Refused, Conflict, Corrupt."""
     match operation.WhichOneof("change"):
         case "admit_member":
             _admit(database, operation.admit_member, seq, federation_domain, root)
@@ -93,9 +93,8 @@ def signing_public_key(certificate_der: bytes, authority_der: bytes, domain: str
 
 
 def _check_signing_certificate(certificate_der: bytes, domain: str) -> None:
-    """That it is one of this member's. Which CA issued it, `signing_public_key` judges when it is used: the root feed
-    may name that CA later. Raises: Corrupt, Refused.
-    """
+    """Check that the certificate names this member. `signing_public_key` checks the issuer on use, since the root feed
+    may name that CA later. Raises: Corrupt, Refused."""
     identity = read_identity(parse_certificate(certificate_der, f"the signing certificate of {domain}"))
     if identity.kind is not ComponentKind.SIGNING or identity.member_domain != domain:
         raise Refused(f"the signing certificate of {domain} is for {identity.kind} of {identity.member_domain}")
@@ -184,7 +183,7 @@ def _grant(database: Database, domain: str, change: feed_pb2.Grant, seq: int) ->
     database.execute(
         "INSERT OR REPLACE INTO grants VALUES (?, ?, ?, ?)", change.id, domain, seq, stored.SerializeToString()
     )
-    if change.invite_id:  # so that what is withdrawn later is not given to the guest again
+    if change.invite_id:  # so that what is withdrawn later is not granted to the new member again
         given = (domain, change.invite_id, change.subject)
         database.execute("INSERT OR IGNORE INTO invite_grants VALUES (?, ?, ?)", *given)
     return ""
@@ -210,7 +209,8 @@ def _wrap(database: Database, domain: str, change: feed_pb2.KeyWrap) -> str:
 
 
 def clamp_statements(database: Database, feed_id: bytes, epoch_number: int, base_seq: int) -> None:
-    """An epoch opened: statements made in earlier ones reach no further than its base, whichever came first."""
+    """When an epoch opens, limit holding statements about earlier epochs to its base. `apply_statement` does the same
+    for those that arrive later."""
     database.execute(
         "UPDATE holdings SET seq = min(seq, ?) WHERE feed_id = ? AND epoch_number < ?", base_seq, feed_id, epoch_number
     )

@@ -74,7 +74,7 @@ def load_tree(database: Database, store_id: bytes, base_seq: int, tree: int) -> 
 def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iterator[None]:
     """The tree as the entries up to `kept_seq` made it, as far as they were opened here."""
     seq = feed.dropped_seq
-    if seq and feed.opened_seq:  # else a host, to whom the tree is nothing
+    if seq and feed.opened_seq:  # else a host, which has no tree
         yield from load_tree(database, feed.feed_id, seq, tree)
     last = min(kept_seq, feed.opened_seq)
     while seq < last:
@@ -88,7 +88,7 @@ def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iter
 def open_stored(database: Database, feed: Feed, tree: int, after_seq: int, last_seq: int) -> int:
     """Apply one slice of a store's entries to a tree, as far as their keys are here; the seq that it has reached.
 
-    Inside a change. Raises: Corrupt, since what a disk broke must not be skipped as if its writer meant it.
+    Inside a change. Raises: Corrupt (a stored entry is damaged, which must not be skipped like an invalid one).
     """
     query = "SELECT seq, hash, entry FROM entries WHERE feed = ? AND seq > ? AND seq <= ? ORDER BY seq"
     reached, size_bytes = after_seq, 0

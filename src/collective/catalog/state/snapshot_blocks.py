@@ -3,9 +3,8 @@
 The public snapshot holds what hosts derive (versions, placements, epochs), the encrypted one what readers derive
 besides (the tree, what was, ids absorbed, numbers). Written from one read transaction, block by block; loaded the same
 way: of a store of any size a few thousand rows are in memory. Law (tested): a catalogue that starts from a snapshot
-equals one that applied every entry. A snapshot is its owner's word like the entries it stands for; what no entries
-could have made (names that lead nowhere or out of their folder, folders in a circle, versions without chunks) is
-refused.
+equals one that applied every entry. A snapshot is trusted as far as its owner's entries are: a state that no entries
+could produce (dangling or invalid names, folder cycles, versions without chunks) is refused.
 """
 
 from __future__ import annotations
@@ -190,7 +189,7 @@ def _rows(table: Table, block: feed_pb2.SnapshotBlock, key: bytes | int) -> Iter
     return zip([key] * block.row_count, *values, strict=True)
 
 
-# times before 1970; a device that there is not (catalog/tree/operations)
+# times before 1970; an out-of-range device number (`bounded` in catalog/tree/operations)
 _BELOW_ZERO = frozenset({"mtime_ns", "ctime_ns", "atime_ns", "replaced_ns", "rdev"})
 
 
@@ -259,8 +258,8 @@ BYTES_PER_CHANGE = 4 << 20  # fewer blocks where they hold the contents of small
 def keep_blocks(
     database: Database, store_id: bytes, base_seq: int, blocks: Iterable[bytes], *, encrypted: bool
 ) -> None:
-    """Store the blocks of one part, a few in each change, in place of any there. The first is stored last: a part
-    that lacks it was broken off, and is not here."""
+    """Store the blocks of one part, a few per transaction, replacing any there. The first is stored last: a part
+    without it is incomplete, and counts as missing."""
     database.execute(
         "DELETE FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ?", store_id, base_seq, encrypted
     )

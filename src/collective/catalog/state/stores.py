@@ -120,10 +120,10 @@ def _time_ns(entry: ParsedEntry) -> int:
 def _apply_encrypted(
     database: Database, tree: int, entry: ParsedEntry, store_key: bytes, tables: InodeTables | None
 ) -> str:
-    """Tree operations in order, each once; what readers see. Answers as `attempt` wants it."""
+    """Apply an entry's tree operations in order, each id once, and its leases. Returns "", for `attempt`."""
     encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
     operations, seq = list(encrypted.operations), entry.header.seq
-    # Rows have the entry's seq, which a lease may have taken meanwhile, and its time where an operation has none.
+    # Rows that were applied in advance are valid unless a lease took their seq, or an operation needs the entry's time.
     if tables is not None and tables.seq == seq and all(operation.time_nanoseconds for operation in operations):
         database.execute_many(_ABSORB, [(one.id.writer, one.id.random, tree, seq) for one in operations])
     else:
@@ -156,8 +156,8 @@ def _drop_queued(database: Database, store_id: bytes, operations: Sequence[feed_
 
 
 def _note_moved_folders(database: Database, store_id: bytes, names: set[bytes]) -> None:
-    """Let the joined tree be laid out anew when one of these names may be on the way to a DataStore inside this one,
-    also with its owner's suffix. Not for other names: the owner then searches all its placements."""
+    """Invalidate the joined tree if one of these names, also with an owner's suffix, may be on the path to a nested
+    DataStore. Not for other names: each invalidation makes the owner scan all its placements."""
     query = "SELECT a.path, b.path, b.owner FROM datastores a, datastores b WHERE a.feed_id = ?1 AND b.feed_id <> ?1"
     for outer, path, owner in database.rows(query, store_id) if names else ():
         if path_covers(outer, path):
@@ -183,9 +183,9 @@ def advance_lamport_clock(database: Database, lamport: int) -> None:
 
 
 def open_numbers(database: Database, tree: int, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart) -> None:
-    """A new epoch gives out inode numbers far above every one given before: those of lost creates are not known.
+    """Skip inode numbers at a new epoch, since lost entries may have used unknown ones.
 
-    One gap for each epoch number since the base's: an epoch that was left between the two had gaps of its own.
+    One gap for each epoch number since the base's: an abandoned epoch in between had a gap of its own.
     """
     epochs = min(entry.header.epoch_number - epoch_start.base.epoch_number, MAX_NUMBER // NUMBER_GAP)
     values = NUMBER_GAP * epochs, MAX_NUMBER, tree

@@ -70,7 +70,7 @@ _FORGET = (
 
 class InodeTables:
     """One DataStore's tree, with the operations of its entry `seq` on top. Each row is read once: the stored tree must
-    not change meanwhile. `write` ends it."""
+    not change meanwhile. Not to be used after `write`."""
 
     def __init__(self, database: Database, store: int, seq: int, time_ns: int) -> None:
         self._database = database
@@ -277,7 +277,7 @@ def _columns(content: feed_pb2.Content) -> tuple[bytes | None, bytes | None]:
     """(version_id, content)."""
     if not content.version_id and not content.inline:
         return None, None
-    if content.HasField("removed"):  # said by a writer it means nothing
+    if content.HasField("removed"):  # only the history may set this field
         content = feed_pb2.Content.FromString(content.SerializeToString())
         content.ClearField("removed")
     return content.version_id or None, content.SerializeToString()

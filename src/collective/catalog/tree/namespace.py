@@ -63,7 +63,7 @@ def _synthetic_ino(path: bytes) -> int:
 
 
 def marked(path: bytes, mark: bytes) -> bytes:
-    """The path with a mark behind its last name, which gives way where both are too long for one."""
+    """The path with a suffix on its last name. The name is truncated if the result would be too long."""
     folder, _, name = path.rpartition(b"/")
     return folder + b"/" + name[: max(1, MAX_NAME_BYTES - len(mark))] + mark
 
@@ -111,7 +111,7 @@ def join(
 
 
 def _keep_readable(joined: Namespace, ino: int) -> bool:
-    """Drop what leads to nothing readable from a folder whose own names cannot be read. Whether anything is left."""
+    """In a folder that is not readable here, drop the children that lead to nothing readable; whether any is left."""
     store = joined.roots.get(ino)
     if store is not None and store.readable:
         return True
@@ -167,7 +167,7 @@ _LAST_DAY_SECONDS = 253_402_300_799  # 9999-12-31
 
 
 def conflict_name(name: bytes, writer: str, time_ns: int, random: bytes, digits: int = 4) -> bytes:
-    """`name (conflict bob 2026-11-22 1f3a).ext`, at most 255 bytes: the stem gives way."""
+    """`name (conflict bob 2026-11-22 1f3a).ext`, at most 255 bytes: the stem is truncated to fit."""
     seconds = min(max(time_ns // 1_000_000_000, 0), _LAST_DAY_SECONDS)
     day = datetime.fromtimestamp(seconds, UTC).date().isoformat()
     mark = f" (conflict {writer.split('.')[0]} {day} {random.hex()[:digits]})".encode()

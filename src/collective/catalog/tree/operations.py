@@ -65,7 +65,7 @@ Inode = InodeRow | Node  # of the tables, which change it in place, or of an ove
 
 
 class TreeState(Protocol):
-    """One DataStore's tree, by inode numbers. The rules ask first and change afterwards, never the other way."""
+    """One DataStore's tree, by inode numbers. A rule makes all its checks before its first change."""
 
     def find(self, number: int) -> Inode | None: ...
     def target(self, parent: int, name: bytes) -> int | None:

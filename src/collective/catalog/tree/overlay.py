@@ -79,7 +79,7 @@ class Overlay:
     # ------------------------------------------------------------ changing
 
     def apply(self, seq: int, store: DataStore, operation: feed_pb2.TreeOperation, time_ns: int) -> str:
-        """Lay one operation on top, named `seq` for `settle`; "" or why it makes no sense: then nothing changed.
+        """Apply one operation, under `seq` for `settle`; "" or why it was skipped, in which case nothing changed.
 
         `time_ns` counts when the operation carries no time of its own.
         """
@@ -95,7 +95,7 @@ class Overlay:
         return reason
 
     def apply_promised(self, seq: int, store: DataStore, operation: feed_pb2.TreeOperation, time_ns: int) -> str:
-        """As `apply`, of a create or link whose name the owner has promised: what the base shows there is gone."""
+        """As `apply`, for a create or link whose name the owner has reserved: it replaces what the base shows there."""
         if not (reason := self.apply(seq, store, operation, time_ns)):
             return ""
         change = operation.link if operation.HasField("link") else operation.create
@@ -115,7 +115,7 @@ class Overlay:
             self._unpacked.pop().pack()
 
     def settle(self, seqs: Iterable[int]) -> None:
-        """The base shows these operations now. Unknown ones are passed over."""
+        """The base has these operations now: drop the overrides that no other one needs. Unknown seqs are ignored."""
         for seq in seqs:
             for override in self._touched.pop(seq):
                 override.pending -= 1
@@ -174,7 +174,7 @@ class Overlay:
     def keep(self, ino: int, *, anew: bool = False) -> None:
         """Keep an inode gettable (with link count 0) when its last name goes: a program has it open.
 
-        Keeping twice is keeping once, unless `anew`; who counts handles is the caller. Raises: NotFound.
+        A second call does nothing, unless `anew`; the caller counts handles. Raises: NotFound.
         """
         if anew or ino not in self.kept:
             node = self.get(ino)
@@ -224,7 +224,8 @@ class Overlay:
         return node
 
     def _present(self, override: NodeOverride) -> Node | None:
-        """Where the content is the base's, so is its size: others may have written since the inode was overridden."""
+        """The overridden node. If its content is the base's, so is its size: others may have written to the file
+        since."""
         if override.content is None:
             with suppress(NotFound, Refused):
                 node = self.refresh_content(override.ino)
@@ -240,7 +241,7 @@ class Overlay:
         return folder._replace(mtime_ns=base.mtime_ns, ctime_ns=base.ctime_ns) if is_later else folder
 
     def relinked_in_base(self, ino: int) -> Node | None:
-        """An inode that was removed here, when the base came to give it a name that was not removed here."""
+        """The base's node of an inode that was removed here, if the base has since given it another name."""
         if not self.places_of(ino):
             return None
         try:

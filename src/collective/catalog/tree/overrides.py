@@ -1,4 +1,4 @@
-"""What an overlay holds for each thing that changed: what it is now, and how many operations are behind it."""
+"""The overrides of an overlay: the new state of each changed node, name or attribute, with its pending operations."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class LowerLayer(Protocol):
 
 @dataclass(slots=True)
 class RetainedInode:
-    """An open file: what it was last seen as, for when its last name goes."""
+    """The last known state of an open file, used once its last name is removed."""
 
     node: Node
     content: Contents | None
