@@ -11,7 +11,7 @@ from collective.cli.arguments import current_folder
 from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_duration
-from collective.daemon.log_files import LEVELS, PROCESSES, LogLine, LogTail
+from collective.daemon.log_files import LEVELS, PROCESSES, TIME_FORMAT, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
 
 FOLLOW_SECONDS = 0.5
@@ -52,14 +52,14 @@ def logs(
     earliest = ""
     if since:
         moment = SystemClock().wall() - parse_duration(since)
-        earliest = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(max(0.0, moment)))
+        earliest = time.strftime(TIME_FORMAT, time.gmtime(max(0.0, moment)))
 
     def wanted(logged: LogLine) -> bool:
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest
 
     found = [logged for tail in tails for part in (tail.earlier(), tail.new()) for logged in part if wanted(logged)]
     found.sort(key=lambda logged: logged.time)  # stable: lines of one second keep their order
-    for logged in found[len(found) - lines if lines < len(found) else 0 :]:
+    for logged in found[max(0, len(found) - lines) :]:
         _show(logged)
     while follow:
         time.sleep(FOLLOW_SECONDS)
@@ -79,7 +79,7 @@ def _show(logged: LogLine) -> None:
 def _local_time(text: str) -> str:
     """In the reader's time zone; what is no time stays."""
     try:
-        seconds = calendar.timegm(time.strptime(text, "%Y-%m-%dT%H:%M:%SZ"))
+        seconds = calendar.timegm(time.strptime(text, TIME_FORMAT))
     except ValueError:
         return f"{text:<19}"
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))

@@ -52,7 +52,7 @@ def list_(address: str) -> None:
         return
     for item in items:
         name = shown_name(item.path, owner) + ("/" if item.directory else "")
-        files = f"{format_count(item.files, 'file')}" if item.directory else ""
+        files = format_count(item.files, "file") if item.directory else ""
         say(f"{shown_moment(item.removed_nanoseconds)}  {format_size(item.size_bytes):>8}  {files:>12}  {name}")
     if not items:
         say("Nothing that was removed is kept here.")

@@ -32,7 +32,7 @@ from collective.core.errors import CollectiveError, Refused
 from collective.core.file_lookup import exists, list_folder
 from collective.core.observe import SILENT, Field, Observer, Severity
 from collective.core.whole_files import sync_folder
-from collective.daemon.log_files import open_log_file
+from collective.daemon.log_files import TIME_FORMAT, open_log_file
 from collective.daemon.write_behind import HOME_WRITES
 from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
@@ -134,7 +134,7 @@ class AuditLog:
         HOME_WRITES.write(partial(self._append, events, self.clock.wall()))
 
     def _append(self, events: Sequence[tuple[str, Mapping[str, object]]], now: float) -> None:
-        moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now))
+        moment = time.strftime(TIME_FORMAT, time.gmtime(now))
         previous, lines = self._previous, [self._unwritten]
         gap = [("audit.dropped", {"lines": self._dropped})] if self._dropped else []
         for event, fields in (*gap, *events):

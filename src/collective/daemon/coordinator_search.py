@@ -7,7 +7,7 @@ import contextlib
 import json
 import socket
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -36,7 +36,7 @@ class CoordinatorSearch:
 
     home: HomeFolder
     domain: str
-    _tries: int = field(default=0)
+    _tries: int = 0
 
     async def places(self) -> Sequence[str]:
         """HOST:PORT of gRPC ports: those it published last; at every tenth try, also what the network knows."""

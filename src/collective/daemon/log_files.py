@@ -18,6 +18,7 @@ from typing import IO, Any
 
 PROCESSES = ("coordinator", "node", "mount")
 LEVELS = ("debug", "info", "warning", "error")
+TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"  # in UTC; also that of the audit log
 MOST_BYTES = 8 << 20  # of one log; as much again is kept of what was before
 LAST_BYTES = 1 << 20  # of a log, searched for the error that a process ended with
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error

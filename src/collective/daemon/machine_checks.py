@@ -57,9 +57,8 @@ def _clock() -> Check:
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(TIMEX_BYTES))
     if state != CLOCK_UNSYNCHRONISED:
         return Check("clock", "ok", "kept right by this machine")
-    return Check(
-        "clock", "warning", "nothing keeps this machine's clock right", "sudo timedatectl set-ntp true"
-    )  # containers, whose host does it, say so too
+    # a container gets this warning too, although its host keeps the clock
+    return Check("clock", "warning", "nothing keeps this machine's clock right", "sudo timedatectl set-ntp true")
 
 
 def _fuse() -> Check:

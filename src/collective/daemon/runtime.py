@@ -23,7 +23,7 @@ from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError
 from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
-from collective.daemon.log_files import LogFile, LogLine
+from collective.daemon.log_files import TIME_FORMAT, LogFile, LogLine
 from collective.daemon.service_manager import feed_watchdog, notify_service_manager
 from collective.daemon.write_behind import LOG_WRITES
 from collective.net.event_loop import EventLoop
@@ -92,7 +92,7 @@ def logging_failure(home: Path, process: str) -> Iterator[None]:
 
 
 def _event_line(name: str, severity: Severity, fields: Mapping[str, Field]) -> str:
-    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    now = time.strftime(TIME_FORMAT, time.gmtime())
     return json.dumps({"time": now, "event": name, **fields, "severity": severity}, default=str)
 
 

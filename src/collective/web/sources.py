@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -43,12 +44,12 @@ class SharedReport:
         self._look = look
         self._clock = clock
         self._gate = asyncio.Lock()
-        self._made_at = -FRESH_SECONDS
+        self._made_at = -math.inf
         self._report: Report = {}
 
     async def __call__(self) -> Report:
         async with self._gate:
-            if not self._report or self._clock.monotonic() - self._made_at >= FRESH_SECONDS:
+            if self._clock.monotonic() - self._made_at >= FRESH_SECONDS:
                 self._report = await self._look()
                 self._made_at = self._clock.monotonic()
             return self._report

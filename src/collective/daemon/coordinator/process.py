@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import os
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -233,7 +234,7 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
             ) from None
         except OSError:
             continue  # a disk that fails is reported by the code that needs it
-        if (found.st_dev, found.st_ino) != (opened.st_dev, opened.st_ino):
+        if not os.path.samestat(found, opened):
             raise Misconfigured(
                 f"the database in {home.path} was replaced while its coordinator ran",
                 "start the coordinator again; stop it first when you restore a backup",
