@@ -368,7 +368,7 @@ def test_a_move_waits_in_vain_for_a_second_home_once(
     assert (told["removed"], told["kept"]) == (0, 250)
     assert waited[0] == 600.0
     assert len(waited) > 2
-    assert max(waited[1:]) == put.LATER_PATIENCE_SECONDS
+    assert max(waited[1:]) == put.SHORT_WAIT_SECONDS
 
 
 def test_a_time_from_which_not_all_is_kept_is_no_quiet_half(

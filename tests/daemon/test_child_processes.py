@@ -61,7 +61,7 @@ async def test_recovery_processes_do_not_pile_up_on_a_slow_machine(
     journals = OrphanedJournals()
     journals.look({1: False}, 0.0)
     leases = Mock(orphaned_journals=journals, look=Mock(side_effect=[None] * 120 + [asyncio.CancelledError()]))
-    monkeypatch.setattr(child_processes, "OPEN_LOOK_SECONDS", 0)
+    monkeypatch.setattr(child_processes, "OPEN_POLL_SECONDS", 0)
     monkeypatch.setattr(child_processes, "_run_recovery", start := Mock(side_effect=lambda *_: asyncio.Event().wait()))
     with pytest.raises(asyncio.CancelledError):
         await child_processes.keep_recovering_journals(

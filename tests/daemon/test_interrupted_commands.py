@@ -108,7 +108,7 @@ async def test_files_that_are_put_again_need_no_more_of_the_quota(monkeypatch: p
     catalog.writer.earlier_by_member.quota_left.return_value = QuotaLeft(0, 20_000, "full", is_spent=False)
     service = PathChangeService(catalog, Mock(), Mock(), Mock(), Mock(), Mock())
     control = Mock(call=AsyncMock(side_effect=lambda asked, _: service._check_quota(Mock(), file, asked)))
-    for name in ("UploadPlan", "NodeClient", "_as_before"):
+    for name in ("UploadPlan", "NodeClient", "_with_existing_format"):
         monkeypatch.setattr(portion_upload, name, Mock(return_value=AsyncMock()))
     monkeypatch.setattr(portion_upload, "missing_bytes", AsyncMock(return_value=0))
     side.reader.tree.resolve.return_value = file

@@ -8,7 +8,7 @@ import ifaddr
 import pytest
 
 from collective.daemon import own_addresses as subject
-from collective.daemon.own_addresses import MAX_ADDRESSES, NetworkNews, own_addresses, watch_addresses
+from collective.daemon.own_addresses import MAX_ADDRESSES, NetworkMonitor, own_addresses, watch_addresses
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ async def test_a_look_that_fails_changes_nothing(monkeypatch: pytest.MonkeyPatch
             raise asyncio.CancelledError
 
     monkeypatch.setattr(subject, "own_addresses", look)
-    monkeypatch.setattr(NetworkNews, "came", lambda self: True)
+    monkeypatch.setattr(NetworkMonitor, "has_changed", lambda self: True)
     monkeypatch.setattr(subject, "sleep_about", sleep)
     with pytest.raises(asyncio.CancelledError):
         await watch_addresses(lambda: changes.append(len(answers)))

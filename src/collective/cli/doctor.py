@@ -35,7 +35,7 @@ def doctor() -> None:
     """
     home = current_home()
     home.check()
-    checks = _look(home)
+    checks = _run_checks(home)
     print_result({"checks": [asdict(check) for check in checks]})
     width = max(len(check.subject) for check in checks)
     for check in checks:
@@ -46,7 +46,7 @@ def doctor() -> None:
         raise SystemExit(1)
 
 
-def _look(home: Home) -> list[Check]:
+def _run_checks(home: Home) -> list[Check]:
     clock = SystemClock()
     try:
         document = read_status(home, need_running=True)

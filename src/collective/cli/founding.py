@@ -27,7 +27,7 @@ from collective.daemon.runtime import SystemClock
 from collective.net.endpoints import DEFAULT_PORT, parse_endpoint, parse_host_port
 from collective.wire import control_pb2, feed_pb2
 
-ROOM_BYTES = 4 << 20  # reserved for a bundle or a request
+RESERVED_BYTES = 4 << 20  # reserved for a bundle or a request
 
 endpoint_option = click.option(
     "--endpoint",
@@ -219,7 +219,7 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
         except OSError as error:
             raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
         try:
-            os.posix_fallocate(file.fileno(), 0, ROOM_BYTES)
+            os.posix_fallocate(file.fileno(), 0, RESERVED_BYTES)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error

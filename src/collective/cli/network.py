@@ -20,7 +20,7 @@ from collective.daemon.library_client import ping_member
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import SystemClock, run
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 LONGEST_SECONDS = 3600.0
 SPARE_SECONDS = 10.0  # for the last look; should this command be killed, it ends by itself
 SETTLE_SECONDS = 0.3  # until every process of the home has seen it
@@ -134,7 +134,7 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> l
                 record(paths, _describe(paths))
             if time.monotonic() >= ends:
                 break
-            await asyncio.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
+            await asyncio.sleep(min(POLL_SECONDS, max(0.0, ends - time.monotonic())))
     finally:
         blocks.put(domain, kinds, 0.0)
     record(paths, f"in use again when it has answered twice: {', '.join(kinds)}")

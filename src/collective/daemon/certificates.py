@@ -25,21 +25,21 @@ from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
 from collective.wire import admission_pb2
 
-LOOK_SECONDS = 60.0  # 30 days are left when one is due
+CHECK_SECONDS = 60.0  # 30 days are left when one is due
 CLOCK_SECONDS = 4.0  # sooner when somebody sets the clock, as after many a start, or when no certificate counts
-SET_SECONDS = 60.0  # by less it is set all the time
+CLOCK_STEP_SECONDS = 60.0  # by less it is set all the time
 SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
 
 
-async def until_next_look(
-    credentials: Credentials, clock: Clock, seconds: float = LOOK_SECONDS, is_due: Callable[[], bool] = lambda: False
+async def until_next_check(
+    credentials: Credentials, clock: Clock, seconds: float = CHECK_SECONDS, is_due: Callable[[], bool] = lambda: False
 ) -> None:
     """Pause between two looks at the certificates of a home; `is_due` ends it."""
     before = clock.wall() - clock.monotonic()
     for _ in range(int(seconds / CLOCK_SECONDS)):
         await sleep_about(CLOCK_SECONDS)
         wall = clock.wall()
-        if abs(wall - clock.monotonic() - before) > SET_SECONDS or not credentials.count(wall) or is_due():
+        if abs(wall - clock.monotonic() - before) > CLOCK_STEP_SECONDS or not credentials.count(wall) or is_due():
             return
 
 
@@ -48,7 +48,7 @@ async def stay_renewed(
 ) -> None:
     """Take over what lies in the identity folder, every minute. Ends by cancellation."""
     while True:
-        await until_next_look(credentials, clock)
+        await until_next_check(credentials, clock)
         try:
             if await asyncio.to_thread(credentials.reload, directory):
                 trust.set_root(credentials.root)

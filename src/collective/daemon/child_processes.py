@@ -15,15 +15,15 @@ from collective.core.disk_errors import THREADS_HINT
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
-from collective.daemon.log_files import cut_log, last_error, open_log_file
+from collective.daemon.log_files import last_error, open_log_file, rotate_log
 from collective.daemon.runtime import CHILD_STOP_SECONDS, PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
 QUICK_RESTARTS, SLOW_RESTART_SECONDS = 15, 30.0  # a disk may be missing for weeks, and a start is expensive
 RECOVERY_SECONDS = 5.0  # a recovery process has usually begun by then
-LOOK_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
-OPEN_LOOK_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
+POLL_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
+OPEN_POLL_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
 
 
 class NodeChild:
@@ -95,9 +95,9 @@ async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Cloc
                 running.add(task := group.create_task(_run_recovery(home, pause, clock, observer)))
                 task.add_done_callback(running.discard)
             if leases.orphaned_journals.open:
-                await asyncio.sleep(OPEN_LOOK_SECONDS)
+                await asyncio.sleep(OPEN_POLL_SECONDS)
             else:
-                await leases.until_journal_open(up_to(LOOK_SECONDS))
+                await leases.until_journal_open(up_to(POLL_SECONDS))
 
 
 async def _run_recovery(home: Path, pause: Backoff, clock: Clock, observer: Observer) -> None:
@@ -136,7 +136,7 @@ async def start_process(
 
     A child with `stdin=PIPE` ends when that is closed (`stop_process`), others by SIGTERM.
     """
-    cut_log(log_path)
+    rotate_log(log_path)
     with open_log_file(log_path) as log:
         return await asyncio.create_subprocess_exec(
             *PROGRAM, *arguments, stdin=stdin, stdout=log if stdout is None else stdout, stderr=log

@@ -142,23 +142,23 @@ class Home(HomeFolder):
                 if isinstance(error, OSError):
                     raise disk_error(error, f"the home {self.path} cannot be made") from error
                 raise
-            self._take_over(unfinished)
+            self._move_into_place(unfinished)
 
     def _note_additions(self) -> None:
-        """List the files that `_take_over` adds to this folder, with their times of modification."""
+        """List the files that `_move_into_place` adds to this folder, with their times of modification."""
         files = {path.relative_to(self.unfinished): path for path in _tree(self.unfinished) if _is_file(path)}
         added = {str(name): path.stat().st_mtime_ns for name, path in files.items() if not exists(self.path / name)}
         added.pop("identity/member-ca.key", None)  # a later request to join may have it admitted
         replace_file(self.unfinished / ADDITIONS, json.dumps(added).encode())
 
     def _roll_back(self) -> None:
-        """Delete what an interrupted `_take_over` added, unless it has changed since: the next home would take another
-        federation's root key, settings or database for its own."""
+        """Delete what an interrupted `_move_into_place` added, unless it has changed since: the next home would take
+        another federation's root key, settings or database for its own."""
         for name, modified_ns in json.loads(read_text(self.unfinished / ADDITIONS) or "{}").items():
             if exists(path := self.path / name) and path.stat().st_mtime_ns == modified_ns:
                 path.unlink()
 
-    def _take_over(self, unfinished: Home) -> None:
+    def _move_into_place(self, unfinished: Home) -> None:
         """Move everything to its place; the file that makes a home of it comes last, and all is synced before."""
         ensure_private_directory(self.identity)
         shutil.rmtree(self.heads, ignore_errors=True)

@@ -61,7 +61,7 @@ from collective.wire import admission_pb2, feed_pb2
 
 FORMAT = 1
 MEETING_SECONDS = 30.0
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question takes no more
 NODE_DATA_ADDRESS = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
 NODE_PORTS = 64  # more than a machine has disks
@@ -230,7 +230,7 @@ async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozens
                 async with asyncio.timeout(MEETING_SECONDS):
                     while not (found := readable()) or not wanted <= found.keys():
                         await context.writer(lambda: maintenance.maintain(context.catalog.writer, clock.wall()))
-                        await asyncio.sleep(LOOK_SECONDS)
+                        await asyncio.sleep(POLL_SECONDS)
             return readable()
         finally:
             await end_all(tasks)

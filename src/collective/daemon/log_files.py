@@ -46,7 +46,7 @@ class LogFile:
         """A full disk loses lines and nothing else."""
         with self._lock, contextlib.suppress(OSError):
             if os.fstat(self._descriptor).st_size > MOST_BYTES:
-                cut_log(self._path)  # unless another process of the same log just did
+                rotate_log(self._path)  # unless another process of the same log just did
                 with open_log_file(self._path) as fresh:
                     os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
             if not self._is_stderr:
@@ -115,12 +115,12 @@ class LogTail:
 
     def new(self) -> Iterator[LogLine]:
         """What was not read yet."""
-        if self._file != (0, 0) and _name_of(self.path) != self._file:
+        if self._file != (0, 0) and _file_id(self.path) != self._file:
             before = self.path.with_suffix(".log.1")
-            if _name_of(before) == self._file:
+            if _file_id(before) == self._file:
                 yield from self._read(before)
-        if _name_of(self.path) != self._file:
-            self._file, self._offset, self._rest = _name_of(self.path), 0, b""
+        if _file_id(self.path) != self._file:
+            self._file, self._offset, self._rest = _file_id(self.path), 0, b""
         yield from self._read(self.path)
 
     def _read(self, path: Path) -> Iterator[LogLine]:
@@ -147,7 +147,7 @@ class LogTail:
         return LogLine(self._time, self.process, "", {"text": text})
 
 
-def _name_of(path: Path) -> tuple[int, int]:
+def _file_id(path: Path) -> tuple[int, int]:
     """Another one for each file that had the path; (0, 0) for none."""
     try:
         found = path.stat()
@@ -172,7 +172,7 @@ def last_error(path: Path, since_bytes: int) -> tuple[str, str]:
     return "", ""
 
 
-def cut_log(path: Path) -> None:
+def rotate_log(path: Path) -> None:
     """Put a log aside that grew large."""
     with contextlib.suppress(OSError):
         if path.stat().st_size > MOST_BYTES:

@@ -95,11 +95,11 @@ def _read_ahead(home: Home) -> Iterator[Check]:
 
 
 def _certificates(home: Home, now: float) -> Iterator[Check]:
-    over = {"signing.crt"}  # its dates do not count
+    skipped = {"signing.crt"}  # its dates do not count
     if (home.identity / CURRENT_ROOT).exists():
-        over.add(FIRST_ROOT)
+        skipped.add(FIRST_ROOT)
     for path in sorted(home.identity.glob("[!.]*.crt")):  # a Mac keeps attributes in ._NAME
-        if path.name in over:
+        if path.name in skipped:
             continue
         try:
             certificate = load_certificate(path)

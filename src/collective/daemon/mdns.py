@@ -37,7 +37,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.daemon.own_addresses import NetworkNews, uplink_names
+from collective.daemon.own_addresses import NetworkMonitor, uplink_names
 from collective.net.endpoints import EVERYWHERE, LAST_PORT, Address, is_loopback, join_host_port, numeric_address
 
 SERVICE = "_collective._tcp.local."
@@ -47,7 +47,7 @@ ASK_SECONDS = 1.5  # two questions, in case one is lost; who said it in the last
 MAX_PLACES = 8
 MAX_ANSWERS = 64  # places that one question takes in
 MAX_ADDRESSES = 16  # of this machine; more would not fit one packet beside the rest
-LOOK_SECONDS = 10.0  # until a changed address of this machine is noticed
+POLL_SECONDS = 10.0  # until a changed address of this machine is noticed
 ANSWER_SECONDS = 4.0
 RETRY_SECONDS = 10.0  # where there is no multicast, or no network yet
 
@@ -70,7 +70,7 @@ class LocalDiscovery:
         self._root = root_sha256
         self._observer = observer
         self._zeroconf: Zeroconf | None = None  # while this home is announced …
-        self._here: list[Interface] = []  # … on these
+        self._interfaces: list[Interface] = []  # … on these
         self._settled = asyncio.Event()  # clear only during the first attempt to announce it
         self._settled.set()
         self._unavailable = ""
@@ -99,12 +99,12 @@ class LocalDiscovery:
 
     async def _announce(self, host: str, port: int, data_port: int) -> None:
         """Until this machine's addresses change. Raises: OSError, Unreachable (no multicast)."""
-        self._here = here = own_interfaces(host)
+        self._interfaces = here = own_interfaces(host)
         if not here:
             raise Unreachable("this machine has no address but its own loopback")
         logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # what matters is reported here, in our words
-        old = [str(interface.ip) for interface in here if interface.version == 4]
-        zeroconf = AsyncZeroconf(interfaces=old or [str(interface.ip) for interface in here])
+        ipv4 = [str(interface.ip) for interface in here if interface.version == 4]
+        zeroconf = AsyncZeroconf(interfaces=ipv4 or [str(interface.ip) for interface in here])
         try:
             await zeroconf.zeroconf.async_wait_for_start()
             if not zeroconf.zeroconf.engine.senders:
@@ -153,31 +153,31 @@ class LocalDiscovery:
             await asyncio.gather(ask, asyncio.sleep(ASK_SECONDS))  # the first to answer may be a liar
         finally:
             zeroconf.async_remove_listener(answers)
-        found = [place for place in answers.places if self._may_be(place[0])]
+        found = [place for place in answers.places if self._is_plausible(place[0])]
         some = random.sample(found, min(len(found), MAX_PLACES))
-        some.sort(key=lambda place: not self._is_near(place[0]))
+        some.sort(key=lambda place: not self._is_on_link(place[0]))
         return [join_host_port(str(address), port) for address, port in some]
 
-    def _may_be(self, address: Address) -> bool:
+    def _is_plausible(self, address: Address) -> bool:
         """Only addresses of this network count: a false answer must not send a home elsewhere, or to itself."""
-        if address.is_loopback != all(interface.ip.is_loopback for interface in self._here):
+        if address.is_loopback != all(interface.ip.is_loopback for interface in self._interfaces):
             return False
         if address.is_unspecified or address.is_multicast or address.is_reserved:
             return False
         if address.version == 6 and address.is_link_local:
             return False
-        return address.is_private or self._is_near(address)
+        return address.is_private or self._is_on_link(address)
 
-    def _is_near(self, address: Address) -> bool:
-        return any(address in interface.network for interface in self._here)
+    def _is_on_link(self, address: Address) -> bool:
+        return any(address in interface.network for interface in self._interfaces)
 
 
 async def _address_changed(host: str, here: list[Interface]) -> None:
-    with contextlib.closing(NetworkNews()) as news:
+    with contextlib.closing(NetworkMonitor()) as monitor:
         is_due = True  # it may have changed before there was news
         while True:
-            await sleep_about(LOOK_SECONDS)
-            if (news.came() or is_due) and own_interfaces(host) != here:
+            await sleep_about(POLL_SECONDS)
+            if (monitor.has_changed() or is_due) and own_interfaces(host) != here:
                 return
             is_due = not numeric_address(host)  # what a name stands for changes without news
 
@@ -219,7 +219,7 @@ def own_interfaces(host: str) -> list[Interface]:
         hardware = Path("/sys/class/net", adapter.nice_name, "device").exists()
         rank = 0 if adapter.nice_name in uplinks else 1 if hardware else 2
         found = (_interface(address) for address in adapter.ips)
-        ranks |= {interface: rank for interface in found if not _means_nothing_elsewhere(interface.ip)}
+        ranks |= {interface: rank for interface in found if not _is_loopback_or_link_local(interface.ip)}
     if host not in EVERYWHERE:
         resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         named = {ipaddress.ip_address(str(address[0]).partition("%")[0]) for *_, address in resolved}
@@ -235,7 +235,7 @@ def _interface(address: ifaddr.IP) -> Interface:
     return ipaddress.ip_interface(f"{ip}/{address.network_prefix}")
 
 
-def _means_nothing_elsewhere(address: Address) -> bool:
+def _is_loopback_or_link_local(address: Address) -> bool:
     """This machine's own, or of one cable in a way that says not which."""
     return address.is_loopback or (address.version == 6 and address.is_link_local)
 
@@ -259,12 +259,12 @@ async def find_homes() -> list[AnnouncedHome]:
         return []
     names: dict[str, None] = {}
 
-    def heard(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+    def on_change(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         if state_change is ServiceStateChange.Added and len(names) < MAX_HOMES:
             names[name] = None
 
     try:
-        browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[heard])
+        browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[on_change])
         await asyncio.sleep(SEARCH_SECONDS)
         await browser.async_cancel()
         found = [AsyncServiceInfo(SERVICE, name) for name in names]

@@ -14,7 +14,7 @@ from collective.core.full_seconds import sleep_about
 from collective.core.whole_files import text_or_empty
 from collective.net.endpoints import EVERYWHERE, Address, kind_of_address
 
-LOOK_SECONDS = 10.0
+POLL_SECONDS = 10.0
 MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
 TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its own, as WireGuard has
 INTERFACES = Path("/sys/class/net")
@@ -38,25 +38,25 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
     ]
     if host not in EVERYWHERE:
         found = [(kind, address) for kind, address in found if str(address) == host]
-    old = [(kind, address) for kind, address in found if address.version == 4]
-    return [(kind, str(address)) for kind, address in (old or found)[:MAX_ADDRESSES]]
+    ipv4 = [(kind, address) for kind, address in found if address.version == 4]
+    return [(kind, str(address)) for kind, address in (ipv4 or found)[:MAX_ADDRESSES]]
 
 
 async def watch_addresses(changed: Callable[[], None]) -> None:
     """Call `changed` whenever this machine has other addresses than before, and after the first look: one may have
     come since the caller started. Ends by cancellation."""
     known: list[tuple[str, str]] | None = None
-    with closing(NetworkNews()) as news:
+    with closing(NetworkMonitor()) as monitor:
         is_due = True
         while True:
-            if news.came() or is_due:
+            if monitor.has_changed() or is_due:
                 is_due = True
                 with suppress(OSError):  # no descriptor or memory is free for the question: it is asked again
                     found = own_addresses("0.0.0.0")
                     if found != known:
                         changed()
                     known, is_due = found, False
-            await sleep_about(LOOK_SECONDS)
+            await sleep_about(POLL_SECONDS)
 
 
 def _type_of(address: Address, adapter: str) -> str:
@@ -77,7 +77,7 @@ def uplink_names() -> set[str]:
     return found - {"lo"}
 
 
-class NetworkNews:
+class NetworkMonitor:
     """Tells whether the network changed, without reading all interfaces, addresses and routes. Source: rtnetlink(7).
 
     Where the kernel reports nothing (no Linux, a sandbox, no free descriptor), every look has news.
@@ -91,7 +91,7 @@ class NetworkNews:
         except (OSError, AttributeError):
             self.close()
 
-    def came(self) -> bool:
+    def has_changed(self) -> bool:
         """Whether anything may have changed since the last call, or since this object was made."""
         if self._socket is None:
             return True

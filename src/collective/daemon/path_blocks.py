@@ -11,7 +11,7 @@ from collective.core.clock import Clock
 from collective.core.whole_files import replace_file
 
 FILE = "paths-out-of-use.json"  # {"MEMBER DOMAIN": {"KIND": until, in seconds since 1970}}
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 LONGEST_SECONDS = 3700.0  # whatever a clock says
 
 
@@ -21,14 +21,14 @@ class PathBlocks:
     def __init__(self, home: Path, clock: Clock) -> None:
         self._file = home / FILE
         self._clock = clock
-        self._look_at = -math.inf
+        self._next_read_at = -math.inf
         self._until: dict[str, dict[str, float]] = {}
 
     def kinds(self, domain: str) -> Iterable[str]:
         """Out of use to this member now."""
         now = self._clock.monotonic()
-        if now >= self._look_at:
-            self._look_at = now + LOOK_SECONDS
+        if now >= self._next_read_at:
+            self._next_read_at = now + POLL_SECONDS
             self._until = self._read()
         if not self._until:
             return ()

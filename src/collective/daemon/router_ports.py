@@ -56,10 +56,10 @@ class RouterPorts:
     problem: str = "it was not asked yet"  # why no other home receives a port of it, "" when they are
     _opened: dict[Gateway, list[OpenedPort]] = field(default_factory=dict)
     _by_upnp: set[Gateway] = field(default_factory=set)
-    _lasting: dict[Gateway, dict[int, int]] = field(default_factory=dict)
+    _permanent: dict[Gateway, dict[int, int]] = field(default_factory=dict)
     _seen: dict[str, str] = field(default_factory=dict)
     _reported: list[feed_pb2.Endpoint] = field(default_factory=list)
-    _soon: asyncio.Event = field(default_factory=asyncio.Event)
+    _renew_now: asyncio.Event = field(default_factory=asyncio.Event)
 
     def endpoints(self) -> list[feed_pb2.Endpoint]:
         """Where other homes reach the ports that are open."""
@@ -87,23 +87,23 @@ class RouterPorts:
         if not is_public(address):
             return
         if self._seen.get(member) != address:
-            self._soon.set()  # a new address often comes with a router that forgot its ports
+            self._renew_now.set()  # a new address often comes with a router that forgot its ports
         self._seen = {one: self._seen[one] for one in self.connected() if one in self._seen} | {member: address}
-        self._look()
+        self._report_endpoints()
 
     async def run(self) -> None:
         """Keep them open until cancelled; without any, close what an earlier run left open, and return."""
-        await self._close_lasting()
+        await self._close_permanent()
         if not self.ports:
             return
         pauses = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         try:
             while True:
-                self._soon.clear()
+                self._renew_now.clear()
                 await self._renew()
                 if self._opened:
                     pauses = Backoff(FIRST_PAUSE_SECONDS, RENEW_SECONDS)
-                await is_set_within(self._soon, RENEW_SECONDS if self._opened else pauses.next())
+                await is_set_within(self._renew_now, RENEW_SECONDS if self._opened else pauses.next())
         finally:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WITHDRAW_SECONDS):
@@ -131,9 +131,9 @@ class RouterPorts:
         if problem not in ("", self.problem):
             self.observer.info("router.no_ports", reason=problem)
         self.problem = problem
-        self._look()
+        self._report_endpoints()
 
-    def _look(self) -> None:
+    def _report_endpoints(self) -> None:
         """Tell when others need other addresses."""
         reported = self.endpoints()
         if reported != self._reported:
@@ -144,7 +144,7 @@ class RouterPorts:
     async def _ask(self, gateway: Gateway, lifetime_seconds: int) -> list[OpenedPort]:
         """Open all ports, or withdraw them with a lifetime of 0. Raises: Unreachable, Refused, Corrupt."""
         current = {port.internal_port: port.external_port for port in self._opened.get(gateway, ())}
-        before = self._lasting.get(gateway, {}) | current
+        before = self._permanent.get(gateway, {}) | current
         wanted = {port: before.get(port, port) for port in self.ports}
         if gateway not in self._by_upnp:
             try:
@@ -164,20 +164,20 @@ class RouterPorts:
             await self._ask(gateway, 0)
             self._remember(gateway, ())
 
-    async def _close_lasting(self) -> None:
+    async def _close_permanent(self) -> None:
         """Withdraw what an earlier run opened for good and did not close."""
-        self._lasting = self.notes.lasting_ports()
-        for gateway in self._lasting.keys() & set(self.gateways() if self._lasting else ()):
+        self._permanent = self.notes.lasting_ports()
+        for gateway in self._permanent.keys() & set(self.gateways() if self._permanent else ()):
             with contextlib.suppress(CollectiveError):  # tried again at the next start
-                await _ask_by_upnp(gateway, self._lasting[gateway], 0)
+                await _ask_by_upnp(gateway, self._permanent[gateway], 0)
                 self._remember(gateway, ())
 
     def _remember(self, gateway: Gateway, opened: Iterable[OpenedPort]) -> None:
         """Note for the next start which ports have no end."""
-        lasting = {port.internal_port: port.external_port for port in opened if not port.lifetime_seconds}
-        if lasting != self._lasting.get(gateway, {}):
-            self._lasting[gateway] = lasting
-            self.notes.save_lasting_ports({at: ports for at, ports in self._lasting.items() if ports})
+        permanent = {port.internal_port: port.external_port for port in opened if not port.lifetime_seconds}
+        if permanent != self._permanent.get(gateway, {}):
+            self._permanent[gateway] = permanent
+            self.notes.save_lasting_ports({at: ports for at, ports in self._permanent.items() if ports})
 
 
 async def _ask_by_upnp(gateway: Gateway, wanted: Mapping[int, int], lifetime_seconds: int) -> list[OpenedPort]:

@@ -219,12 +219,12 @@ def until_parent_stops() -> Iterator[asyncio.Event]:
     loop, stdin = asyncio.get_running_loop(), sys.stdin.fileno()
     with until_stopped(SIGNAL_GRACE_SECONDS) as stop:
 
-        def parent_spoke() -> None:
+        def read_stdin() -> None:
             if not os.read(stdin, 1024):
                 loop.remove_reader(stdin)
                 stop.set()
 
-        loop.add_reader(stdin, parent_spoke)
+        loop.add_reader(stdin, read_stdin)
         try:
             yield stop
         finally:

@@ -29,7 +29,7 @@ from collective.daemon.log_files import last_error
 from collective.identity.invite_code import invite_keys, parse_invite_code
 from collective.wire import admission_pb2, control_pb2
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 SPREAD_SECONDS = 60.0  # that an invite may take to another home
 
 
@@ -63,12 +63,12 @@ async def succeed(
             pending = kept_request(home)
             if pending is None:
                 async with open_control(old, need_running=True) as control:
-                    await _until_whole(old, control, waiting)
+                    await _until_recovered(old, control, waiting)
                     invite = await _hand_over(old, control, successor)
                     try:
                         code = await _until_known(old, invite.code, clock)
                     except NotFound:
-                        await _until_whole(old, control, waiting)  # raises if the others follow another machine
+                        await _until_recovered(old, control, waiting)  # raises if the others follow another machine
                         raise
                 pending = begin_joining(home, code, successor, reach)
             await finish_joining(home, pending, clock, waiting)
@@ -79,7 +79,7 @@ async def succeed(
     return domain, home.config().federation.member_domain
 
 
-async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
+async def _until_recovered(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
     """Until the old member's feeds are back, and the stolen machine is refused. Raises: Refused."""
     reported: list[str] = []
     while True:
@@ -97,7 +97,7 @@ async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[
             remedy = " ".join(f"--without {domain}" for domain in awaited)
             members = ", ".join(map(member_identity, awaited))
             waiting(f"{members} (the stolen machine has access until then; for a home that is off, add: {remedy})")
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def _hand_over(old: Home, control: CoordinatorCalls, successor: str) -> admission_pb2.CreateInviteReply:
@@ -119,7 +119,7 @@ async def _until_known(old: Home, code: str, clock: Clock) -> KnownCode:
         except (NotFound, Unreachable):
             if clock.monotonic() > deadline:
                 raise
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def _until_readable(home: Home, old: Home, domain: str, clock: Clock, waiting: Callable[[str], None]) -> None:

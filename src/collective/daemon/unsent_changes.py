@@ -101,7 +101,7 @@ class UnsentRecord:
     def write(self) -> None:
         """A disk that does not take it leaves what this process wrote. While nothing changes, nothing is written."""
         with suppress(OSError):
-            if self._recorded == self._written and not _is_older(self._path.parent):
+            if self._recorded == self._written and not _is_outdated(self._path.parent):
                 return
             document = vars(self._recorded) | {"pid": os.getpid(), "started": process_start(os.getpid())}
             document["listed"] = [  # older programs do not read a file that has a number
@@ -121,7 +121,7 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
     for number, taken in sorted(unfinished_journals(mounts).items()):
         journal = journal_path(mounts, number)
         counted = _read(journal / FILE)
-        if not taken and (counted is None or _is_older(journal)):
+        if not taken and (counted is None or _is_outdated(journal)):
             found.append(replace(counted or UnsentJournal(), mounted=False, changes=0))
         elif taken and not (counted and counted.listed and counted.reason) and _is_unwritable(journal):
             found.append(_OnFullDisk(counted.directory, counted.mounted) if counted else _OnFullDisk())
@@ -168,11 +168,11 @@ def _request(journal: Path, number: int) -> Path:
 def _is_unwritable(journal: Path) -> bool:
     """Whether the journal's file is out of date, on a disk without room for a new one."""
     with suppress(OSError):
-        return _is_older(journal) and shutil.disk_usage(journal).free < FULL_BYTES
+        return _is_outdated(journal) and shutil.disk_usage(journal).free < FULL_BYTES
     return False
 
 
-def _is_older(journal: Path) -> bool:
+def _is_outdated(journal: Path) -> bool:
     """Whether the journal went on after its file was written."""
     try:
         return (journal / FILE).stat().st_mtime_ns < newest_record(journal)

@@ -60,14 +60,14 @@ class AlertState:
     """`problems` by kind and subject."""
 
     problems: dict[tuple[str, str], Problem] = field(default_factory=dict)
-    _silent_seconds: float = 0.0  # until the next attempt
+    _retry_seconds: float = 0.0  # until the next attempt
     _pause: Backoff = field(default_factory=lambda: Backoff(60.0, 3600.0))
 
     def look(
         self, findings: Iterable[Finding], elapsed_seconds: float, after_seconds: float = AFTER_SECONDS
     ) -> DueAlerts:
         """What is wrong now, so long after the last look; what is to be sent."""
-        present = {_name_of(finding): finding for finding in findings}
+        present = {_key_of(finding): finding for finding in findings}
         for name, finding in present.items():
             known = self.problems.get(name)
             if known is not None:
@@ -84,8 +84,8 @@ class AlertState:
                 gone.lasted_seconds -= elapsed_seconds
             else:
                 del self.problems[name]
-        self._silent_seconds = max(0.0, self._silent_seconds - elapsed_seconds)
-        if self._silent_seconds:
+        self._retry_seconds = max(0.0, self._retry_seconds - elapsed_seconds)
+        if self._retry_seconds:
             return DueAlerts((), ())
         unsent = [each for each in self.problems.values() if not each.told and not each.gone_seconds]
         return DueAlerts(
@@ -96,16 +96,16 @@ class AlertState:
     def accepted(self, due: DueAlerts) -> None:
         """The message arrived."""
         for finding in due.new:
-            if (problem := self.problems.get(_name_of(finding))) is not None:
+            if (problem := self.problems.get(_key_of(finding))) is not None:
                 problem.told = True
         for finding in due.over:
-            self.problems.pop(_name_of(finding), None)
-        self._silent_seconds = 0.0
+            self.problems.pop(_key_of(finding), None)
+        self._retry_seconds = 0.0
         self._pause.reset()
 
     def failed(self) -> None:
         """It did not; all of it is due again later."""
-        self._silent_seconds = self._pause.next()
+        self._retry_seconds = self._pause.next()
 
     def to_document(self) -> list[dict[str, Any]]:
         """As JSON takes it."""
@@ -117,7 +117,7 @@ class AlertState:
         state = cls()
         for row in rows:
             finding = Finding.read(row["finding"])
-            state.problems[_name_of(finding)] = Problem(
+            state.problems[_key_of(finding)] = Problem(
                 finding, float(row["lasted_seconds"]), float(row["gone_seconds"]), bool(row["told"])
             )
         return state
@@ -129,7 +129,7 @@ def _is_hidden(kind: str, subject: str, present: Container[tuple[str, str]]) -> 
     return kind in DISK_KINDS and any(("node-down", one) in present for one in subjects)
 
 
-def _name_of(finding: Finding) -> tuple[str, str]:
+def _key_of(finding: Finding) -> tuple[str, str]:
     """Without a subject its message stands for it, without the figures in it."""
     if finding.subject or finding.kind != "other":
         return finding.kind, finding.subject

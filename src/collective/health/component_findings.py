@@ -72,7 +72,7 @@ def node_findings(
                 mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
         elif name not in draining:
-            yield from _room_findings(name, node.status, node.capacity_bytes)
+            yield from _free_space_findings(name, node.status, node.capacity_bytes)
         if (obstacle := draining.get(name)) and not node.is_empty:
             mend = obstacle.hint or "it is tried again every minute"
             mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
@@ -127,7 +127,7 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         yield Finding("warning", f"{name} set {broken} aside", broken_mend, "chunks-broken", name)
 
 
-def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int) -> Iterable[Finding]:
+def _free_space_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int) -> Iterable[Finding]:
     """A node that takes nothing more, or soon will not."""
     if status.lacks_inodes:
         message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"

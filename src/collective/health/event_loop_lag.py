@@ -24,14 +24,14 @@ class LagStatistics:
     longest_seconds: float = 0.0
     over_bound: int = 0
     _window_ends: float = 0.0
-    _this: float = 0.0
-    _before: float = 0.0
+    _current: float = 0.0
+    _previous: float = 0.0
 
     def note(self, now: float, held_seconds: float) -> bool:
         """A look that came so late; whether that is over the bound. `now` monotonic."""
-        self._turn(now)
+        self._advance_window(now)
         self.longest_seconds = max(self.longest_seconds, held_seconds)
-        self._this = max(self._this, held_seconds)
+        self._current = max(self._current, held_seconds)
         if held_seconds <= BOUND_SECONDS:
             return False
         self.over_bound += 1
@@ -39,17 +39,17 @@ class LagStatistics:
 
     def report(self, now: float) -> lane_pb2.LoopHolds:
         """For status. `now` monotonic."""
-        self._turn(now)
+        self._advance_window(now)
         return lane_pb2.LoopHolds(
             longest_seconds=self.longest_seconds,
-            recent_seconds=max(self._this, self._before),
+            recent_seconds=max(self._current, self._previous),
             over_bound=self.over_bound,
         )
 
-    def _turn(self, now: float) -> None:
+    def _advance_window(self, now: float) -> None:
         if now >= self._window_ends:
             stale = now >= self._window_ends + WINDOW_SECONDS
-            self._before, self._this = 0.0 if stale else self._this, 0.0
+            self._previous, self._current = 0.0 if stale else self._current, 0.0
             self._window_ends = now + WINDOW_SECONDS
 
 

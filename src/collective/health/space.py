@@ -26,7 +26,7 @@ from collective.transfer.deletion.rounds import Deletion
 
 NAMED_AT_MOST = 5
 NEARLY_ALL = 0.9  # of a quota
-LOOK_SECONDS = 3.0  # how old an answer may be …
+CACHE_SECONDS = 3.0  # how old an answer may be …
 WORK_SHARE = 50  # … and so many times as old as it took: all earlier contents are added up for it
 _Outlook = tuple[dict[str, Any], Counter[bytes]]  # the document, and the bytes of earlier contents by DataStore
 
@@ -37,7 +37,7 @@ class ReturningSpace:
 
     catalog: Catalog
     deletion: Deletion
-    _known: tuple[float, _Outlook] | None = None  # until when it is good, and what it is
+    _cache: tuple[float, _Outlook] | None = None  # until when it is good, and what it is
 
     def document(self) -> dict[str, Any]:
         """Times are seconds that this home's coordinator must still run.
@@ -46,15 +46,15 @@ class ReturningSpace:
         `leaving_bytes`: unneeded chunks on this home's nodes; the first go in `leaving_seconds`, unless `waits_for`
         says what holds that up. `postponed_bytes` stay although the rest goes.
         """
-        return {**self._look()[0], "waits_for": self.deletion.held_up_by()}
+        return {**self._cached_outlook()[0], "waits_for": self.deletion.held_up_by()}
 
-    def _look(self) -> _Outlook:
+    def _cached_outlook(self) -> _Outlook:
         now = self.catalog.clock.monotonic()
-        if self._known is None or now > self._known[0]:
+        if self._cache is None or now > self._cache[0]:
             outlook = self._read()
             took = self.catalog.clock.monotonic() - now
-            self._known = now + LOOK_SECONDS + WORK_SHARE * took, outlook
-        return self._known[1]
+            self._cache = now + CACHE_SECONDS + WORK_SHARE * took, outlook
+        return self._cache[1]
 
     def _read(self) -> _Outlook:
         endings, earlier = list[dict[str, Any]](), Counter[bytes]()
@@ -100,7 +100,7 @@ class ReturningSpace:
                 " then here: collective federation purge MEMBER",
                 "space-held-back",
             )
-        _, earlier = self._look()
+        _, earlier = self._cached_outlook()
         for store in self.catalog.reader.datastores():
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:

@@ -43,12 +43,12 @@ class SharedReport:
     def __init__(self, look: Callable[[], Awaitable[Report]], clock: Clock) -> None:
         self._look = look
         self._clock = clock
-        self._gate = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._made_at = -math.inf
         self._report: Report = {}
 
     async def __call__(self) -> Report:
-        async with self._gate:
+        async with self._lock:
             if self._clock.monotonic() - self._made_at >= FRESH_SECONDS:
                 self._report = await self._look()
                 self._made_at = self._clock.monotonic()

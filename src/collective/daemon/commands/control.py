@@ -20,7 +20,7 @@ from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2, feed_pb2
 
 START_SECONDS = 30.0  # that a coordinator may take until it answers
-LOOK_SECONDS = 0.5  # how often it is looked for meanwhile
+POLL_SECONDS = 0.5  # how often it is looked for meanwhile
 
 
 @contextlib.asynccontextmanager
@@ -47,7 +47,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                         yield calls
                         return
             try:
-                stack.enter_context(home.locked(LOOK_SECONDS))
+                stack.enter_context(home.locked(POLL_SECONDS))
                 break
             except Conflict:
                 process = home.listening_process()

@@ -144,7 +144,7 @@ class _Copy:
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
         if not node.is_directory:
-            self._take(node, destination)
+            self._add(node, destination)
         else:
             await asyncio.to_thread(self._walk, node, destination)
             self._note_datastores_elsewhere(node)
@@ -189,7 +189,7 @@ class _Copy:
                     if self._exact:
                         self._rename_other_type(child, inside)
                     if not child.is_directory:
-                        self._take(child, inside)
+                        self._add(child, inside)
                     else:
                         _make_folder(child, inside)
                         waiting.append((child, inside))
@@ -214,7 +214,7 @@ class _Copy:
             if not path_covers(reader.tree.path_of(reader.store(top.store_id), top.number), shown):
                 self._result.left_out.add("left out, because it shows in another member's folder", os.fsdecode(shown))
 
-    def _take(self, node: Node, target: Path) -> None:
+    def _add(self, node: Node, target: Path) -> None:
         """A file or its further name, to be fetched; everything else that is no folder is made at once. Raises:
         Misconfigured, Full, Conflict."""
         if stat.S_ISREG(node.mode):

@@ -50,7 +50,7 @@ class PortionUpload:
         """
         plan = self.plan
         if put.expected_version_id:
-            plan = await asyncio.to_thread(_as_before, plan, self.reader, file, self.owner)
+            plan = await asyncio.to_thread(_with_existing_format, plan, self.reader, file, self.owner)
         with _reading(file.source):
             uploaded = await upload_whole(self.client, lambda client: upload_file(file.source, plan, client, advance))
         self._describe(put, uploaded)
@@ -59,7 +59,7 @@ class PortionUpload:
     def encrypt(self, file: LocalFile, put: control_pb2.PutFile) -> Mapping[bytes, memoryview] | None:
         """Encrypt a small file and note in `put` what it is: its chunk by id, to be sent with others. None when it is
         to be sent by itself. Blocks. Raises: as `send`."""
-        plan = _as_before(self.plan, self.reader, file, self.owner) if put.expected_version_id else self.plan
+        plan = _with_existing_format(self.plan, self.reader, file, self.owner) if put.expected_version_id else self.plan
         with _reading(file.source):
             encrypted = encrypt_small_file(file.source, plan)
         if encrypted is None:
@@ -118,7 +118,7 @@ async def _begin(
         asked.needed_bytes = 0
         asked.growth_bytes = max(0, sum(growth_bytes(side.reader, file, asked.owner) for file in files))
         plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
-        planned = [(file.source, _as_before(plan, side.reader, file, asked.owner)) for file in files]
+        planned = [(file.source, _with_existing_format(plan, side.reader, file, asked.owner)) for file in files]
         with _reading(files[0].source):
             async with aclosing(NodeClient(plan, side.dial)) as client:
                 asked.needed_bytes = await missing_bytes(planned, client)
@@ -133,20 +133,20 @@ def growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
         return file.size_bytes
 
 
-def _as_before(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:
+def _with_existing_format(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:
     """How a file is to be encrypted. In another format than what stands at its path all of it would be stored, and
     copied to other homes, once more. What is new in it has to be in one that every home reads."""
     try:
-        standing = reader.tree.find(file.path, owner or None)
-        if standing is None or not standing.version_id:
+        existing = reader.tree.find(file.path, owner or None)
+        if existing is None or not existing.version_id:
             return plan
-        pages = reader.layout(plan.store_id, standing.version_id).key_pages
+        pages = reader.layout(plan.store_id, existing.version_id).key_pages
     except CollectiveError:  # this home may not read what stands there
         return plan
     if not pages or (page := reader.page(pages[0])) is None:
         return plan
     before, time_ns = newest_format_in(page), storable_ns(file.status.st_mtime_ns)
-    is_same = (standing.size_bytes, standing.mtime_ns) == (file.size_bytes, time_ns)
+    is_same = (existing.size_bytes, existing.mtime_ns) == (file.size_bytes, time_ns)
     return replace(plan, chunk_format=before) if is_same or before < plan.chunk_format else plan
 
 

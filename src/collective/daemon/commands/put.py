@@ -53,8 +53,8 @@ from collective.transfer.nodes.chunk_lists import chunks_of_pages, known_chunks
 from collective.wire import control_pb2
 
 FILES_AT_ONCE = 8  # of large files, or of groups of small ones
-FILES_TOGETHER = 64  # small ones: while some are on their way, others are encrypted
-LATER_PATIENCE_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
+BATCH_FILES = 64  # small ones: while some are on their way, others are encrypted
+SHORT_WAIT_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 LEAST_SKIPPED_BYTES = MIB  # where smaller files find no room, the DataStore is full and the run ends
 
@@ -190,14 +190,14 @@ async def put_path(
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_CommittedBatch] = []
-        parts, standing = _by_datastore(side, files, owner)
+        parts, existing = _by_datastore(side, files, owner)
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
             if options.exact and store.readable:
                 await put.prepare_exact(file for file in part if file.path != path)
             stored += await put.run(part)
         if removal is not None:
-            await asyncio.to_thread(removal.remove_folders, standing)
+            await asyncio.to_thread(removal.remove_folders, existing)
             result.removed, result.kept = removal.removed, removal.kept
             if not (result.kept or result.failures.errors) and (left := await asyncio.to_thread(removal.leftover)):
                 result.notes.append(f"{source} still has files that came meanwhile or were left out, such as {left}")
@@ -207,7 +207,7 @@ async def put_path(
         if result.refused_by_members or (result.staged and options.level is None):
             level_timeout_seconds = 0.0  # no second home can take it now
         if result.kept:
-            level_timeout_seconds = min(level_timeout_seconds, LATER_PATIENCE_SECONDS)  # it was waited for
+            level_timeout_seconds = min(level_timeout_seconds, SHORT_WAIT_SECONDS)  # it was waited for
         await _await_level(control, stored, level_timeout_seconds, result)
         result.level_seconds = clock.monotonic() - began
     return result
@@ -222,7 +222,7 @@ def _by_datastore(
     A file with names in several DataStores is stored in each.
     """
     found: dict[bytes, tuple[DataStore, Spool[LocalFile]]] = {}
-    standing = []
+    existing = []
     first_names: dict[tuple[bytes, bytes], bytes] = {}  # by DataStore, and the file's first name in another
     for file in files:
         try:
@@ -231,10 +231,10 @@ def _by_datastore(
             there = side.reader.tree.find(file.path, owner or None) if file.is_folder else None
             if there is None or there.store_id is not None:
                 raise
-            standing.append(file)
+            existing.append(file)
             continue
-        if file.is_folder and (not rest or _only_leads_on(side, store, file, owner)):
-            standing.append(file)
+        if file.is_folder and (not rest or _is_virtual_parent(side, store, file, owner)):
+            existing.append(file)
             continue
         if store.feed_id not in found:
             found[store.feed_id] = store, Spool(files.folder)
@@ -243,10 +243,10 @@ def _by_datastore(
             first = first_names.setdefault((store.feed_id, file.same_file), file.path)
             placed = replace(file, same_file=first if first != file.path else b"")
         found[store.feed_id][1].extend([placed])
-    return list(found.values()), standing
+    return list(found.values()), existing
 
 
-def _only_leads_on(side: ReadSide, store: DataStore, folder: LocalFile, owner: str) -> bool:
+def _is_virtual_parent(side: ReadSide, store: DataStore, folder: LocalFile, owner: str) -> bool:
     """Whether it shows in another member's DataStore only as the way to a nested one: only the owner may create it."""
     if store.owner == side.reader.own_domain or not store.readable:
         return False
@@ -267,7 +267,7 @@ class _Put:
     progress: Progress
     removal: SourceRemoval | None
     level_timeout_seconds: float
-    _gate: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
+    _upload_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
     _stored: list[_CommittedBatch] = field(default_factory=list)
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
@@ -280,18 +280,18 @@ class _Put:
         reader, seen = self.side.reader, set[int]()
         for file in files:
             try:
-                standing = reader.tree.find(file.path, self.owner or None)
-                if standing is None or standing.store_id != self.store.feed_id:
+                existing = reader.tree.find(file.path, self.owner or None)
+                if existing is None or existing.store_id != self.store.feed_id:
                     continue
-                if standing.is_directory != file.is_folder:
+                if existing.is_directory != file.is_folder:
                     if not (stat.S_ISLNK(file.status.st_mode) or os.access(file.source, os.R_OK, effective_ids=True)):
                         raise Misconfigured("cannot read it, so what is stored keeps its name")
-                    if not (file.links_to_destination() or any(nested_datastores(reader, standing))):
+                    if not (file.links_to_destination() or any(nested_datastores(reader, existing))):
                         await self._rename_aside(file.path)
-                elif file.has_content and standing.link_count > 1:
-                    if standing.ino in seen:
+                elif file.has_content and existing.link_count > 1:
+                    if existing.ino in seen:
                         self._split.add(file.path)
-                    seen.add(standing.ino)
+                    seen.add(existing.ino)
             except ABOUT_ONE_FILE as error:  # storing it fails too, and is counted then
                 self.result.notes.append(f"{file.source}: {error.message}")
 
@@ -322,14 +322,14 @@ class _Put:
                     await committing  # no more than one portion lies twice on this disk
                 elif committing is not None and has_quota and has_large:
                     await committing  # so that the quota refuses a file before its upload, not at its commit
-                ready = await self._encrypt(portion)
+                ready = await self._upload(portion)
                 if committing is not None:
                     await committing
                 committing = group.create_task(self._commit(ready))
         failed = {name for name, _ in self.result.failures.errors}
         folders = (file for file in files if file.is_folder and str(file.source) not in failed)
         for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
-            await self._commit(await self._encrypt(portion))
+            await self._commit(await self._upload(portion))
         return self._stored
 
     def _fail(self, file: LocalFile, error: CollectiveError) -> None:
@@ -337,14 +337,14 @@ class _Put:
 
     # ------------------------------------------------------------ contents
 
-    async def _encrypt(self, portion: list[LocalFile]) -> list[_UploadedFile]:
+    async def _upload(self, portion: list[LocalFile]) -> list[_UploadedFile]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
         unchanged = await asyncio.to_thread(self._unchanged, portion) if self.options.skip_unchanged else []
         outcomes: _Outcomes = {one.file.path: one for one in unchanged} if await self._is_on_nodes(unchanged) else {}
         self.progress.of_file()(sum(file.size_bytes for file in portion if file.path in outcomes))
         left = [file for file in portion if file.path not in outcomes]
         for _ in range(TICKETS_TRIED):
-            outcomes |= await self._encrypt_what_fits(left)
+            outcomes |= await self._upload_what_fits(left)
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
                 break
         for file in portion:
@@ -370,14 +370,14 @@ class _Put:
                         found.append(_UploadedFile(file, put, 0, is_unread=True))
         return found
 
-    async def _encrypt_what_fits(self, portion: list[LocalFile]) -> _Outcomes:
+    async def _upload_what_fits(self, portion: list[LocalFile]) -> _Outcomes:
         """Leave out the largest files until the rest has room. Later ones of that size are not tried: on full disks,
         each would be read to its end to be refused. Raises: Full."""
         skipped: _Outcomes = {file.path: error for file in portion if (error := self._too_large(file))}
         while True:
             portion = [file for file in portion if file.path not in skipped]
             try:
-                return skipped | await self._encrypt_with_one_ticket(portion)
+                return skipped | await self._upload_with_one_ticket(portion)
             except Full as full:
                 largest = max(reversed(portion), key=lambda file: growth_bytes(self.side.reader, file, self.owner))
                 skipped[largest.path] = self._refuse(largest, full)
@@ -395,20 +395,20 @@ class _Put:
             return TooLarge(f"no room for {file.source}: {why.message}", why.hint)
         return None
 
-    async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
+    async def _upload_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
         """What became of each file. Refused: the node does not take the ticket any more."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
         small = [file for file in portion if file.size_bytes <= SMALL_BYTES]
         opening = open_upload(self.control, self.side, large, self.owner) if large else nullcontext()
         async with opening as upload, asyncio.TaskGroup() as group:
-            tasks = [group.create_task(self._encrypt_one(one, upload)) for one in large if one.size_bytes > SMALL_BYTES]
-            for at in range(0, len(small), FILES_TOGETHER):
-                tasks.append(group.create_task(self._encrypt_together(small[at : at + FILES_TOGETHER], upload)))
+            tasks = [group.create_task(self._upload_one(one, upload)) for one in large if one.size_bytes > SMALL_BYTES]
+            for at in range(0, len(small), BATCH_FILES):
+                tasks.append(group.create_task(self._upload_batch(small[at : at + BATCH_FILES], upload)))
         return {path: outcome for task in tasks for path, outcome in task.result().items()}
 
-    async def _encrypt_together(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> _Outcomes:
-        """As `_encrypt_one` for each, with one thread and one way to the node for all."""
-        async with self._gate:
+    async def _upload_batch(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> _Outcomes:
+        """As `_upload_one` for each, with one thread and one way to the node for all."""
+        async with self._upload_slots:
             made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
             chunks = {id_: encrypted for _, chunk in filter(None, made) for id_, encrypted in chunk.items()}
             try:
@@ -418,7 +418,7 @@ class _Put:
         found: _Outcomes = {}
         for file, one in zip(files, made, strict=True):
             if one is None:
-                found |= await self._encrypt_one(file, upload)
+                found |= await self._upload_one(file, upload)
                 continue
             put, chunk = one
             size_bytes = put.content.size_bytes
@@ -443,9 +443,9 @@ class _Put:
             return None
         return None if chunk is None else (put, chunk)
 
-    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Outcomes:
+    async def _upload_one(self, file: LocalFile, upload: PortionUpload | None) -> _Outcomes:
         advance = self.progress.of_file()
-        async with self._gate:
+        async with self._upload_slots:
             try:
                 put = await asyncio.to_thread(self._describe, file)
                 if upload is not None and file.size_bytes > INLINE_LIMIT_BYTES:
@@ -466,22 +466,22 @@ class _Put:
         put.breaks_link = file.path in self._split
         if not (file.has_content or put.symlink_target):
             return put
-        standing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
-        if standing and standing.is_directory and not file.follows_link:
+        existing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
+        if existing and existing.is_directory and not file.follows_link:
             raise Conflict(
                 f"{file.path.decode(errors='replace')} is a folder in the library",
                 "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again"
                 + ("" if self.options.exact else "; or see --exact in `collective put --help`"),
             )
         if file.has_content:
-            if standing is not None:
-                put.expected_inode, put.expected_version_id = standing.number, standing.version_id or b""
+            if existing is not None:
+                put.expected_inode, put.expected_version_id = existing.number, existing.version_id or b""
             if file.size_bytes <= INLINE_LIMIT_BYTES:
                 put.content.inline = read_small(file.source)
                 put.content.size_bytes = len(put.content.inline)
             elif self.options.skip_unchanged and self._is_recent(put):
                 flush_mapped_writes(file.source)  # between taking the mtime and reading: the next run trusts that time
-        elif standing and stat.S_ISREG(standing.mode) and file.links_to_destination():
+        elif existing and stat.S_ISREG(existing.mode) and file.links_to_destination():
             raise Conflict(f"{file.source} is a link to the file that it would replace", "remove the link")
         return put
 
@@ -527,7 +527,7 @@ class _Put:
             reply = await self.control.call(self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
             if error.hint == SEND_AGAIN and not is_sent_again:
-                await self._commit(await self._encrypt([one.file for one in ready]), is_sent_again=True)
+                await self._commit(await self._upload([one.file for one in ready]), is_sent_again=True)
             elif len(ready) > 1:
                 for some in by_file if len(by_file) > 1 else [[one] for one in ready]:
                     await self._commit(some)
@@ -570,7 +570,7 @@ class _Put:
         await _await_level(self.control, self._stored[-1:], self.level_timeout_seconds, reached)
         if reached.asked == "two" != reached.level:
             removal.keep(files, f"no second home holds it yet ({reached.reason})")
-            self.level_timeout_seconds = min(self.level_timeout_seconds, LATER_PATIENCE_SECONDS)
+            self.level_timeout_seconds = min(self.level_timeout_seconds, SHORT_WAIT_SECONDS)
         elif reached.level == "two" or await self._is_on_nodes(ready):
             await asyncio.to_thread(removal.remove, files)
         else:

@@ -133,8 +133,8 @@ class SourceRemoval:
             return "it lies in the library itself"
         if file.source in self._spared:
             return "this network or FUSE mount may show the library itself (only if it does not, remove it yourself)"
-        with _closed_to_writers(file) as is_closed:
-            if not is_closed:
+        with _read_lease(file) as has_no_writer:
+            if not has_no_writer:
                 return "a program has it open for writing"
             status, listed = os.lstat(file.source), file.status
             # tag editors and encrypted containers keep size and mtime; moving another hard link changes the ctime too
@@ -166,7 +166,7 @@ def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[
 
 
 @contextmanager
-def _closed_to_writers(file: LocalFile) -> Iterator[bool]:
+def _read_lease(file: LocalFile) -> Iterator[bool]:
     """While this holds no program opens the file for writing, where its file system can promise that. False: one has.
 
     Source: fcntl(2), F_SETLEASE; the end of a lease is announced by SIGURG, which does nothing.

@@ -22,7 +22,7 @@ from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.sizes import format_span
-from collective.daemon.certificates import LOOK_SECONDS, SKEW_SECONDS, until_next_look
+from collective.daemon.certificates import CHECK_SECONDS, SKEW_SECONDS, until_next_check
 from collective.daemon.coordinator.background import guarded
 from collective.health.finding import Finding
 from collective.identity import Credentials, RootAuthority, TrustStore, load_certificate, renew_all
@@ -36,7 +36,7 @@ from collective.transfer.peers.nat_traversal import is_indirect
 from collective.wire import admission_pb2, feed_pb2
 
 ASK_ROUNDS = 5  # members that are away are asked at once and every so many minutes: a clock may be wrong
-FIRST_LOOK_SECONDS = 16.0  # who can be connected is by then
+FIRST_CHECK_SECONDS = 16.0  # who can be connected is by then
 KEY_SECONDS = 365 * 86400.0  # left of the root, when a key that was put away has to come back
 
 
@@ -79,8 +79,8 @@ class Certificates:
                     await asyncio.gather(*(self._ask(domain, peer_directory.endpoints(domain)) for domain in asked))
                 self._seen = self.catalog.reader.root_state()
                 await self.catalog.write(self.renew)
-            seconds = LOOK_SECONDS if rounds else FIRST_LOOK_SECONDS
-            await until_next_look(self.credentials, self.catalog.clock, seconds, self._has_root_changed)
+            seconds = CHECK_SECONDS if rounds else FIRST_CHECK_SECONDS
+            await until_next_check(self.credentials, self.catalog.clock, seconds, self._has_root_changed)
 
     def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collective.daemon.alert_senders import AlertSender
 
 FIRST_SECONDS = 60.0  # other homes are being connected until then
-LOOK_SECONDS = 30.0  # an outage of 43 minutes uses up a month's tolerance
+CHECK_SECONDS = 30.0  # an outage of 43 minutes uses up a month's tolerance
 REST_FACTOR = 200  # where counting millions of files takes a second, it is done every few minutes
 MOST_SECONDS = 300.0
 SAVE_SECONDS = 600.0
@@ -134,7 +134,7 @@ class HealthWatch:
                 self.save(self.history)
 
     async def _watch(self) -> None:
-        least = min(LOOK_SECONDS, max(1.0, self.alerts.after_seconds / 10))
+        least = min(CHECK_SECONDS, max(1.0, self.alerts.after_seconds / 10))
         with guarded(self.observer, "health"):
             await self.report()  # counts all files: the first `status` need not wait
         await asyncio.sleep(min(FIRST_SECONDS, 2 * self.alerts.after_seconds))

@@ -40,7 +40,7 @@ class InboundPaths:
         self.router = RouterPorts(nonce, context.observer, self._publish, context.home, connected=places)
         self.arrivals = Arrivals()
         pace = RateLimiter(context.config.network.forward_rate, context.clock)
-        self.waiting = ReverseServer(self.arrivals, pace, context.observer, context.nodes.places_of)
+        self.reverse_server = ReverseServer(self.arrivals, pace, context.observer, context.nodes.places_of)
 
     async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str], server: DataServer) -> None:
         """Keep the paths open until cancelled. `to_open`: the ports that the router is to open, those of calls and data
@@ -56,7 +56,9 @@ class InboundPaths:
             own = context.coordinators.connections.opened(f"coord@{member}")
             return [one for one in (own, *server.connections_from(member)) if one and not one.is_closed]
 
-        context.peer_directory.traversal = NatTraversal(context.paths.connector, self.waiting, client, opened, clock)
+        context.peer_directory.traversal = NatTraversal(
+            context.paths.connector, self.reverse_server, client, opened, clock
+        )
         try:
             async with asyncio.TaskGroup() as group:
                 for work in (self.router.run(), seen.run(), client.run(), probes.run()):
@@ -64,7 +66,7 @@ class InboundPaths:
                 await notifier.rounds(self._save_peers, idle_seconds=SAVE_SECONDS, rest_seconds=SAVE_REST_SECONDS)
         finally:
             context.peer_directory.traversal = None
-            await self.waiting.close()
+            await self.reverse_server.close()
 
     async def _save_peers(self) -> None:
         """Save the peer directory, so that other processes of this home also find members that have just joined."""

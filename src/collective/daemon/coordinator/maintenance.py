@@ -37,10 +37,10 @@ from collective.wire import feed_pb2, lane_pb2
 SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change …
 SETTINGS_COST_FACTOR, SETTINGS_MOST_SECONDS = 1000, 30.0  # … or so many times its CPU time, with many DataStores
 NODE_STATUS_SECONDS = 10.0
-OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
-NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
+NOTIFY_SECONDS = 1.0  # how often others hear of entries that are being opened
+NO_SPACE_SECONDS = 60.0  # a node that is started anew is away for a moment
 SILENT_SECONDS = 5.0  # the member record marks a node at its second missed request, so a restart costs no entry
-LEAST_ROOM_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
+LEAST_FREE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
 FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
 
@@ -56,8 +56,8 @@ class Maintenance:
         self._placement = placement
         self._settings_pause = Backoff(SETTINGS_SECONDS)
         self._stated_at: dict[bytes, float] = {}  # by DataStore
-        self._no_room_since: float | None = None  # since when no node takes chunks
-        self._less_room_since: float | None = None  # since when there is less room than the member record states
+        self._no_space_since: float | None = None  # since when no node takes chunks
+        self._less_space_since: float | None = None  # since when there is less room than the member record states
         self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
         self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
         self._is_recovering = bool(context.home.lost_machine_keys())  # from `recover` until this home may sign
@@ -75,8 +75,8 @@ class Maintenance:
 
         async def look(now: float) -> None:
             nonlocal status_due, known_nodes, sent_untrusted
-            is_news = self._raise_policy_epoch() or self._nodes.untrusted != sent_untrusted
-            if now >= status_due or len(self._nodes.all()) != known_nodes or is_news:
+            must_inform = self._raise_policy_epoch() or self._nodes.untrusted != sent_untrusted
+            if now >= status_due or len(self._nodes.all()) != known_nodes or must_inform:
                 sent_untrusted = self._nodes.untrusted
                 status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
                 await self._guarded("nodes", self._nodes.refresh())
@@ -108,7 +108,7 @@ class Maintenance:
         self._catalog.writer.gone_members = frozenset(self._placement.gone())
         steps = maintenance.open_waiting(self._catalog.writer)
 
-        def care() -> bool | None:
+        def step() -> bool | None:
             if next(steps, False) is None:
                 return None  # a slice was opened; together with the rest, so that an idle home has one thread to wake
             self._check_replaced()
@@ -122,13 +122,13 @@ class Maintenance:
             return holdings.restate_holdings(self._catalog.writer, self._stated_at, self._placement.silent) or changed
 
         reported = self._now()
-        opened = False
-        while (changed := await self._catalog.write(care)) is None:
-            opened = True
-            if self._now() - reported >= OPENED_SECONDS:
+        has_decrypted = False
+        while (changed := await self._catalog.write(step)) is None:
+            has_decrypted = True
+            if self._now() - reported >= NOTIFY_SECONDS:
                 reported = self._now()
                 self._catalog.notifier.notify()
-        if opened:
+        if has_decrypted:
             self._catalog.notifier.notify()
         if await self._placement.tick(self._now()) or changed:
             self._context.after_change()  # superseded removals and revocations are signed again here
@@ -163,11 +163,11 @@ class Maintenance:
         offered = settings.storage_bytes or sum(node.capacity_bytes for node in nodes)
         pledge = offered if settings.pledge_bytes is None else settings.pledge_bytes
         if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
-            self._no_room_since = None
+            self._no_space_since = None
         else:
-            if self._no_room_since is None:
-                self._no_room_since = self._now()
-            pledge = published.pledge_bytes if self._now() - self._no_room_since < NO_ROOM_SECONDS else 0
+            if self._no_space_since is None:
+                self._no_space_since = self._now()
+            pledge = published.pledge_bytes if self._now() - self._no_space_since < NO_SPACE_SECONDS else 0
         record = feed_pb2.Card(
             wrapping_key=self._context.home_keys.keys.wrapping_key.public_key().public_bytes_raw(),
             endpoints=self._context.endpoints,
@@ -213,14 +213,14 @@ class Maintenance:
         stated = record.free_bytes if record.HasField("free_bytes") else None
         room, _ = nodes_room(self._nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
-        if self._no_room_since is not None and pledge_bytes:
+        if self._no_space_since is not None and pledge_bytes:
             return stated
         if stated is None or stated <= free:
-            self._less_room_since = None
+            self._less_space_since = None
         else:
-            if self._less_room_since is None:
-                self._less_room_since = self._now()
-            if self._now() - self._less_room_since < NO_ROOM_SECONDS:
+            if self._less_space_since is None:
+                self._less_space_since = self._now()
+            if self._now() - self._less_space_since < NO_SPACE_SECONDS:
                 return stated
         return room_to_state(stated, free, pledge_bytes)
 
@@ -270,7 +270,7 @@ def _key_changes(reader: Reader, home: Home) -> Iterator[feed_pb2.Revocation | f
 
 def _takes_chunks(status: lane_pb2.NodeStatusReply) -> bool:
     """Whether a node has room for copies: for two chunks, or half of it where it is smaller than that."""
-    return status.free_bytes >= max(1, min(LEAST_ROOM_BYTES, status.capacity_bytes // 2))
+    return status.free_bytes >= max(1, min(LEAST_FREE_BYTES, status.capacity_bytes // 2))
 
 
 def datastores_to_make(reader: Reader, configured: Iterable[DataStoreConfig]) -> list[DataStoreConfig]:

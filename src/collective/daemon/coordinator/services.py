@@ -47,7 +47,7 @@ from collective.transfer.writes.upload_service import UploadService
 
 REST_SECONDS = 0.25  # between two looks
 SPACE_SECONDS = 3.0  # how old the free space may be that a mount with something to store receives
-LOOK_SECONDS = 1.0  # how often stocks of numbers, and who was met again, are looked at when nothing changes
+IDLE_SECONDS = 1.0  # how often stocks of numbers, and who was met again, are looked at when nothing changes
 
 
 def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: LocalDiscovery) -> GossipDriver:
@@ -163,7 +163,7 @@ class WriteServices:
             with guarded(self.submit.catalog.observer, "numbers"):
                 await self.numbers.tick()
 
-        await self.submit.catalog.notifier.rounds(look, idle_seconds=LOOK_SECONDS, rest_seconds=REST_SECONDS)
+        await self.submit.catalog.notifier.rounds(look, idle_seconds=IDLE_SECONDS, rest_seconds=REST_SECONDS)
 
     async def close(self) -> None:
         """Recall the leases, commit accepted changes, stop sending."""

@@ -216,7 +216,7 @@ class CoordinatorServices:
             **self.writing.handlers(self.storage.note_read),
             **relay_handlers(self.storage.relay),
             **data_calls(handlers, counts),
-            **self.inbound.waiting.handlers(),
+            **self.inbound.reverse_server.handlers(),
             **punch_handlers(lambda: self.context.peer_directory.traversal),
         }
         return guarded(answered, COORDINATOR_DATA, self.context.own.member_domain)

@@ -18,7 +18,7 @@ from collective.web.dashboard.view import PageView, make_view
 from collective.web.sources import StatusSources
 
 SECTIONS = ("answer", "transfers", "stores", "homes", "disks", "mounts", "grants", "invites")  # macros of sections.html
-LOOK_SECONDS = 5.0
+REFRESH_SECONDS = 5.0
 MOST_WATCHERS = 50  # pages that are open at one time
 FILES = {"style.css": "text/css", "script.js": "text/javascript", "icon.svg": "image/svg+xml"}
 HEADERS = {
@@ -51,7 +51,7 @@ class Dashboard:
             return welcome
         if not brings_cookie(request, self._sources.token()):
             return self._html(self._templates.get_template("stranger.html").render(), 401)
-        view = await self._look()
+        view = await self._view()
         return self._html(self._templates.get_template("page.html").render(view=view, sections=self._sections(view)))
 
     async def file(self, request: web.Request) -> web.Response:
@@ -74,14 +74,14 @@ class Dashboard:
             shown: dict[str, str] = {}
             while brings_cookie(request, self._sources.token()):  # a new token ends visits that are under way
                 try:
-                    sections = {name: str(html) for name, html in self._sections(await self._look()).items()}
+                    sections = {name: str(html) for name, html in self._sections(await self._view()).items()}
                 except CollectiveError:  # the database is busy or the disk full; the page says how old it is
                     return stream
                 changed = {name: html for name, html in sections.items() if shown.get(name) != html}
                 shown = sections
                 # also when nothing changed: a visitor who left is noticed by it
                 await stream.write(f"event: sections\ndata: {json.dumps(changed)}\n\n".encode())
-                if await is_set_within(self._closing, LOOK_SECONDS):
+                if await is_set_within(self._closing, REFRESH_SECONDS):
                     return stream
             await stream.write(b"event: reload\ndata:\n\n")
         except ConnectionError:  # the visitor left
@@ -94,7 +94,7 @@ class Dashboard:
         """End the streams of all open pages."""
         self._closing.set()
 
-    async def _look(self) -> PageView:
+    async def _view(self) -> PageView:
         report, access = await self._sources.report(), await self._sources.access()
         speeds = self._speeds.note(access["copies"], asyncio.get_running_loop().time())
         return make_view(report, access, speeds, self._sources.now())

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-LOOK_BACK_SECONDS = 600.0
+WINDOW_SECONDS = 600.0
 LEAST_SECONDS = 4.0  # before that a speed is a guess
 
 
@@ -25,7 +25,7 @@ class Speeds:
             if seen and moved < seen[-1][1]:  # the home started again, or files were removed
                 seen.clear()
             seen.append((now, moved))
-            while now - seen[0][0] > LOOK_BACK_SECONDS:
+            while now - seen[0][0] > WINDOW_SECONDS:
                 seen.popleft()
             elapsed, arrived = now - seen[0][0], moved - seen[0][1]
             if arrived > 0 and elapsed >= LEAST_SECONDS:

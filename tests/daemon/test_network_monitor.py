@@ -8,22 +8,22 @@ import sys
 
 import pytest
 
-from collective.daemon.own_addresses import NetworkNews
+from collective.daemon.own_addresses import NetworkMonitor
 
 IN_A_NETWORK_OF_ITS_OWN = """
 import subprocess
-from collective.daemon.own_addresses import NetworkNews
+from collective.daemon.own_addresses import NetworkMonitor
 
-news = NetworkNews()
-seen = [news.came()]
+monitor = NetworkMonitor()
+seen = [monitor.has_changed()]
 for change in ("link set lo up", "address add 192.0.2.7/32 dev lo", "address del 192.0.2.7/32 dev lo"):
     subprocess.run(["ip", *change.split()], check=True)
-    seen += [news.came(), news.came()]
+    seen += [monitor.has_changed(), monitor.has_changed()]
 print(seen)
 """
 
 
-def test_there_is_news_once_after_each_change() -> None:
+def test_each_change_is_reported_once() -> None:
     command = ["unshare", "--net", sys.executable, "-c", IN_A_NETWORK_OF_ITS_OWN]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.strip() == str([False, *[True, False] * 3]), done.stderr
@@ -34,6 +34,6 @@ def test_where_the_kernel_reports_nothing_all_may_have_changed(monkeypatch: pyte
         raise OSError(1, "Operation not permitted")
 
     monkeypatch.setattr(socket, "socket", refuse)
-    news = NetworkNews()
-    assert news.came()
-    assert news.came()
+    monitor = NetworkMonitor()
+    assert monitor.has_changed()
+    assert monitor.has_changed()
