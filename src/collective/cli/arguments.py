@@ -37,7 +37,7 @@ class NamedPath(click.Path):
             self.fail("it is empty; is a variable in it not set? The present folder is `.`", param, ctx)
         is_home = isinstance(value, str) and value.startswith("~/") and not os.path.lexists("~")
         path = os.path.expanduser(value) if is_home else value
-        # click asks the path itself, though nothing of it is checked: a mount whose process is suspended never answers
+        # click stats the path even when it checks nothing, and that hangs on a mount whose process is suspended
         return super().convert(path, param, ctx) if self.readable else self.coerce_path_result(path)
 
 

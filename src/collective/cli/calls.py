@@ -55,7 +55,7 @@ def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Ca
 
 
 async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMountsRequest) -> str:
-    """Why the mounts have not sent their changes, else "". Prints a note if the answer takes long."""
+    """Have the mounts flush. Returns why they have not sent their changes, else "". Prints a note if it takes long."""
     timer = asyncio.get_running_loop().call_later(NOTABLE_WAIT_SECONDS, note, "waiting for a mount to send its changes")
     try:
         return (await control.call(request, control_pb2.FlushMountsReply, LARGE_CHANGE_SECONDS)).unsent_reason

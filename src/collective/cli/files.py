@@ -153,7 +153,7 @@ def _check_all_done(result: PutResult) -> None:
 
 
 def _check_names(sources: tuple[Path, ...]) -> None:
-    """Raises: Refused when one source would replace another that was stored just before, as cp and mv do."""
+    """Raises: Refused if two sources have the same name: one would replace the other. So do cp and mv."""
     seen: dict[str, Path] = {}
     for source in sources:
         if source.name in seen:

@@ -24,7 +24,7 @@ class LazyGroup(click.Group):
         if cmd_name not in self._table:
             return None
         module, _, attribute = self._table[cmd_name][0].partition(":")
-        gc.disable()  # what is imported stays: looking through it again and again took a tenth of the time
+        gc.disable()  # imported objects are never garbage; scanning them takes a tenth of the start
         try:
             command: click.Command = getattr(importlib.import_module(f"collective.cli.{module}"), attribute)
         finally:
@@ -46,7 +46,7 @@ class LazyGroup(click.Group):
             raise click.UsageError(f"{error.message} Did you mean {' or '.join(map(repr, near))}?", ctx) from error
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Names from the table: loading every command would take as long as a person thinks."""
+        """Complete from the table: importing every command would be too slow."""
         names = [CompletionItem(name, help=line) for name, line in self._listed.items() if name.startswith(incomplete)]
         return names + click.Command.shell_complete(self, ctx, incomplete)
 

@@ -23,9 +23,9 @@ UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy 
 def flush_mounts(
     home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True, names_only: bool = False
 ) -> str:
-    """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why it
-    lacks some of that, else ""; prints a note where that is not known. Unless it `awaits_uploads`, it gives up
-    when they stall."""
+    """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why some
+    of it is missing, else ""; prints a note if that is unknown. Without `awaits_uploads` it gives up when uploads
+    stall."""
     request = control_pb2.FlushMountsRequest(
         paths=[path],
         owner=owner,

@@ -96,7 +96,7 @@ def safety_lines(store: dict[str, Any]) -> Iterator[str]:
             share = min(share, 1 - 1e-9)
         below = "" if share * 100 >= TARGET_PERCENT else f", below the target of {TARGET_PERCENT} %"
         watched = format_watched(store.get("watched_seconds"))
-        # rounded down: 99.9 is said when it is so
+        # rounded down, so that 99.9 is shown only when it is reached
         yield f"readable {int(share * 100_000) / 1000:.3f} % of {watched}{below}"
     if store.get("strategy") == "backup" and store.get("files"):
         if (moment := store.get("backup_at")) is None:

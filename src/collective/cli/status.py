@@ -149,7 +149,7 @@ def _uncounted(store: dict[str, Any], pending: list[dict[str, Any]]) -> str:
 
 
 def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
-    """Those that exist, and what can be read of them now; a coordinator of an older version says nothing of that."""
+    """How many files lack copies, and how many cannot be read now; an older coordinator does not report the latter."""
     below, now, unreadable = (store.get(key) or 0 for key in ("below_target", "below_target_now", "unreadable_now"))
     unchecked = store.get("being_checked") or 0
     lacking = f"{format_count(below, 'file')} below {format_count(store['replicas'], 'copy', 'copies')}"

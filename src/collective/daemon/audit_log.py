@@ -1,8 +1,8 @@
 """The audit log: who changed what in this home, and which files other members opened or were refused.
 
-Of a member's refusals in one DataStore the first has a line; the others are counted, and have one together.
-Nine friends who scan 65,000 files each fill all the files that are kept. So before a file is deleted, its lines about
-changes move to a second log of the same form. There `source` names the file and line that each came from.
+A member's first refusal in a DataStore gets a line; further ones are counted, and summed up in one line.
+Nine friends who scan 65,000 files each fill all log files that are kept. So before a log file is deleted, its lines
+about changes move to a second log of the same form. There `source` names the file and line that each came from.
 
 One JSON object a line; `previous` is the SHA-256 of the line before, which reveals a changed or missing line. A program
 that may write the file can rewrite all of it: a copy elsewhere, or the last hash on paper, proves more.
@@ -88,7 +88,7 @@ class AuditLog:
     _unwritten: bytes = b""
     _dropped: int = 0
     _opened: dict[tuple[str, bytes], float] = field(default_factory=lambda: BoundedMap(REMEMBERED))
-    # (who, DataStore) -> since, more
+    # (caller, DataStore) -> time of the first refusal, number of further ones
     _refused: dict[tuple[str, bytes], tuple[float, int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -169,13 +169,14 @@ class AuditLog:
 
     def _rotate(self) -> None:
         with suppress(OSError):  # the next line tries again
-            self._sync()  # no later one reaches this file
+            self._sync()  # no later sync reaches this file
             last = max(map(_number, _old_files(self.folder, self.name)), default=0)  # the clock may be set back
             self._path.rename(self.folder / f"{self.name}-{max(last + 1, int(self.clock.wall() * 1000))}.jsonl")
             self._delete_oldest()
 
     def _delete_oldest(self) -> None:
-        """A file whose changes cannot be moved stays, until twice as many are kept."""
+        """Delete the files beyond `FILES_KEPT`. One whose changes cannot be copied to the older log stays, until twice
+        as many files are kept."""
         with suppress(OSError):  # the next full file tries again
             surplus = _old_files(self.folder, self.name)[:-FILES_KEPT]
             for old in surplus:
@@ -185,8 +186,8 @@ class AuditLog:
                 old.unlink()
 
     def copy_changes(self, source: Path) -> bool:
-        """Append a file's lines that are not about reads, with their times; whether that worked. After a new opening it
-        continues where an earlier attempt ended. Raises: OSError."""
+        """Append a file's lines that are not about reads, with their times; returns whether that worked. A newly opened
+        log resumes an interrupted copy. Raises: OSError."""
         lines, events = source.read_bytes().splitlines(keepends=True), []
         # `verify_audit` would take the event loop a third of a second
         if not all(sha256(before).hexdigest().encode() in line for before, line in pairwise(lines)):
@@ -202,8 +203,8 @@ class AuditLog:
         return self._sync()
 
     def note_opened(self, caller: str, version_ids: Iterable[bytes], describe: Callable[[bytes], str]) -> None:
-        """Files that another member opened; the same again within a while is one. `describe` tells a version's path.
-        A coordinator opens files without a person's asking."""
+        """Log files that another member opened, each once in `REPEATED_SECONDS`. `describe` gives a version's path.
+        Opens by a coordinator are marked, since no person asked for them."""
         now, events = self.clock.monotonic(), []
         outcome = "opened to check or copy it" if caller.startswith("coord@") else "opened"
         for version_id in version_ids:
@@ -216,7 +217,7 @@ class AuditLog:
             self._submit(events)
 
     def note_refused(self, caller: str, store_id: bytes, path: Callable[[], str]) -> bool:
-        """A file that another member may not read; whether it has a line. Else it is counted until `sum_up`."""
+        """Log that a member was refused a file. False if that is only counted, for `sum_up`."""
         key = caller, store_id
         if key in self._refused:
             since, more = self._refused[key]
@@ -229,7 +230,7 @@ class AuditLog:
         return True
 
     def sum_up(self, counted_seconds: float = REPEATED_SECONDS) -> None:
-        """Write how many refusals followed those that have a line, where they were counted for so long."""
+        """Log the counts of further refusals that have been collected for at least `counted_seconds`."""
         now = self.clock.monotonic()
         for key, (since, more) in list(self._refused.items()):
             if now - since >= counted_seconds:
@@ -324,7 +325,7 @@ class _Auditor:
 
 
 def _outcome(request: Message, reply: Message) -> str:
-    """Of a call that was not refused. Removals first list what they would do; emptying the trash may have to wait."""
+    """The outcome of a call that was not refused. A removal may be a dry run; emptying the trash may have to wait."""
     if getattr(request, "dry_run", False) or not getattr(request, "really", True):
         return "only asked what it means"
     waits_for = getattr(reply, "waits_for", ())

@@ -25,16 +25,17 @@ from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
 from collective.wire import admission_pb2
 
-CHECK_SECONDS = 60.0  # 30 days are left when one is due
-CLOCK_SECONDS = 4.0  # sooner when somebody sets the clock, as after many a start, or when no certificate counts
-CLOCK_STEP_SECONDS = 60.0  # by less it is set all the time
+CHECK_SECONDS = 60.0  # a certificate is due 30 days before it expires
+CLOCK_SECONDS = 4.0  # check sooner when the clock is stepped, as often after a boot, or a certificate is invalid
+CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
 SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
 
 
 async def until_next_check(
     credentials: Credentials, clock: Clock, seconds: float = CHECK_SECONDS, is_due: Callable[[], bool] = lambda: False
 ) -> None:
-    """Pause between two looks at the certificates of a home; `is_due` ends it."""
+    """Sleep until the next check of a home's certificates. Returns early if the clock is stepped, the certificates are
+    not valid, or `is_due`."""
     before = clock.wall() - clock.monotonic()
     for _ in range(int(seconds / CLOCK_SECONDS)):
         await sleep_about(CLOCK_SECONDS)
@@ -46,7 +47,7 @@ async def until_next_check(
 async def stay_renewed(
     credentials: Credentials, trust: TrustStore, directory: Path, clock: Clock, observer: Observer
 ) -> None:
-    """Take over what lies in the identity folder, every minute. Ends by cancellation."""
+    """Reload the certificates from the identity folder every minute. Ends by cancellation."""
     while True:
         await until_next_check(credentials, clock)
         try:
@@ -57,11 +58,11 @@ async def stay_renewed(
 
 
 async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequence[str], clock: Clock) -> bool:
-    """Get new certificates into the identity `directory` and take them over, when these do not count; whether it did.
-    `places`: where the coordinator may be.
+    """If the certificates are not valid now, get new ones into the identity `directory` and load them; returns whether
+    it did. `places`: where the coordinator may be.
 
-    Earlier releases answer at the next port alone. Raises: Unreachable, Refused, Corrupt, Misconfigured (this
-    machine's clock is wrong).
+    Earlier releases answer only at the next port. Raises: Unreachable, Refused, Corrupt, Misconfigured (this machine's
+    clock is wrong).
     """
     if credentials.count(clock.wall()):
         return False

@@ -19,11 +19,11 @@ from collective.daemon.log_files import last_error, open_log_file, rotate_log
 from collective.daemon.runtime import CHILD_STOP_SECONDS, PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
-STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
+STEADY_SECONDS = 10.0  # the backoff is reset after a child has run this long
 QUICK_RESTARTS, SLOW_RESTART_SECONDS = 15, 30.0  # a disk may be missing for weeks, and a start is expensive
 RECOVERY_SECONDS = 5.0  # a recovery process has usually begun by then
-POLL_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
-OPEN_POLL_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
+POLL_SECONDS = 4.0  # between two checks of the journals of mounts that were never connected …
+OPEN_POLL_SECONDS = 0.05  # … and of all journals while a user may be waiting for the changes in one
 
 
 class NodeChild:
@@ -79,8 +79,8 @@ class NodeChild:
 
 
 async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
-    """Look at the journals of this home's mounts, and start a recovery process while one has no process. There are
-    never more of them than journals: on a slow machine each would delay the others. Ends only by cancellation."""
+    """Poll the journals of this home's mounts, and start a recovery process while one is orphaned. Never more processes
+    than journals: on a slow machine they would delay each other. Ends only by cancellation."""
     running: set[asyncio.Task[None]] = set()
     not_before, pause = 0.0, Backoff(0.5, SLOW_RESTART_SECONDS)
     async with asyncio.TaskGroup() as group:

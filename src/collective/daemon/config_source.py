@@ -121,7 +121,7 @@ def _without_null(value: Any) -> Any:
 
 
 def _set(document: dict[str, Any], variable: Variable, value: object) -> list[JsonPath]:
-    """Put a variable's value into the document. Returns where it stands now; nowhere, in a section that is none."""
+    """Put a variable's value into the document. Returns its JSON path; none if the document has another type there."""
     section: Any = document
     for key in variable.path[:-1]:
         section = section.setdefault(key, {})

@@ -39,7 +39,7 @@ class CoordinatorSearch:
     _tries: int = 0
 
     async def places(self) -> Sequence[str]:
-        """HOST:PORT of gRPC ports: those it published last; at every tenth try, also what the network knows."""
+        """HOST:PORT of the coordinator's gRPC ports as last published. Every tenth call also asks mDNS and DNS."""
         last_places = [endpoint.grpc for endpoint in Home(self.home.path).saved_peers().get(self.domain, [])]
         self._tries += 1
         if last_places and self._tries % 10 != 0:
@@ -65,7 +65,7 @@ class CoordinatorSearch:
         return list(dict.fromkeys(found))
 
     async def _announced(self) -> list[str]:
-        """Asked in a process without a key: any device on the network may answer (daemon/mdns)."""
+        """Search by mDNS, in a process that has no keys: any device on the network may answer (daemon/mdns)."""
         try:
             homes = json.loads(await output_of("collective.cli.main", ["mdns", "--search"], b"", SEARCH_SECONDS))
             root = load_certificate(self.home.identity / FIRST_ROOT).fingerprint(SHA256()).hex()

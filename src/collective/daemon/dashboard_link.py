@@ -19,12 +19,12 @@ def _path(home: HomeFolder) -> Path:
 
 
 def dashboard_token(home: HomeFolder) -> str:
-    """The present one; "" while no command has asked for the link, and where the file cannot be read."""
+    """The current token; "" if there is none yet, or its file cannot be read."""
     return text_or_empty(_path(home)).strip()
 
 
 def make_dashboard_token(home: HomeFolder) -> str:
-    """A new one, which ends what the old one opened. Raises: Misconfigured."""
+    """Create a new token, which invalidates the old link and its cookies. Raises: Misconfigured."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
     try:
         replace_file(_path(home), f"{token}\n".encode(), 0o600)

@@ -56,7 +56,7 @@ async def open_disk_cache(
 
 
 def _prepare(folder: Path) -> None:
-    """Raises: Misconfigured when it cannot be used; a full disk is no reason, since it may have room later."""
+    """Create the cache folder. Raises: Misconfigured if it cannot be used; not for a full disk, which may pass."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not (folder / TAG).exists():

@@ -24,15 +24,15 @@ from collective.daemon.garbage import GrowthWatch
 from collective.health.event_loop_lag import LagStatistics
 from collective.wire import lane_pb2
 
-TICK_SECONDS = 0.025  # a hold is seen short by up to this; 40 looks a second cost 0.4 % of a processor
+TICK_SECONDS = 0.025  # a stall is underestimated by up to this; 40 checks a second cost 0.4 % of a processor
 IDLE_TICK_SECONDS = 4.0
 IDLE_SHARE = 0.05  # of a processor: a process that used less over the last `IDLE_AFTER_SECONDS` is idle
 IDLE_AFTER_SECONDS = 3.0
-LOGGED_SECONDS = 0.5  # shorter holds are for debugging
+LOGGED_SECONDS = 0.5  # shorter stalls are logged at level debug
 
 
 class LoopWatch:
-    """One process's. `run` on the loop that is watched."""
+    """Measures the lag of one process's event loop. `run` it on that loop."""
 
     def __init__(self, clock: Clock, observer: Observer) -> None:
         self._clock = clock
@@ -44,7 +44,7 @@ class LoopWatch:
         return self._holds.report(self._clock.monotonic())
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Measure until cancelled."""
         with _queue_time() as queued_seconds, closing(GrowthWatch()) as growth:
             queued, busy = queued_seconds(), time.process_time()
             tick, since, busy_since = TICK_SECONDS, self._clock.monotonic(), busy
@@ -57,13 +57,13 @@ class LoopWatch:
                 queued, busy = queued_seconds(), time.process_time()
                 held = now - due - (queued - queued_before)
                 if tick == IDLE_TICK_SECONDS or now - since > IDLE_AFTER_SECONDS:
-                    # over a while: a short task each second is no work, though it fills the tick that it falls into
+                    # averaged over several ticks: a short task each second fills one tick, yet the process is idle
                     is_idle = busy - busy_since < (now - since) * IDLE_SHARE
                     tick, since, busy_since = IDLE_TICK_SECONDS if is_idle else TICK_SECONDS, now, busy
                     if is_idle:
                         growth.rest()
                 if self._holds.note(now, held):
-                    # little of its own work in a long hold: it waited for a disk, or another thread for a processor
+                    # little CPU time in a long stall: the loop waited for a disk, or another thread for a processor
                     worked = round((busy - busy_before) * 1000)
                     log = self._observer.warning if held > LOGGED_SECONDS else self._observer.debug
                     log("loop.held", milliseconds=round(held * 1000), worked_milliseconds=worked)

@@ -1,10 +1,10 @@
 """Calls the garbage collector when memory grows, and gives free memory back to the system when there is little to do.
 
-By itself the collector comes by after so many new objects, whatever they keep. A few dozen errors that refer to each
-other can keep hundreds of megabytes of buffers, and each closed connection keeps 10 to 140 kB.
+Python runs the collector after a number of new objects, whatever their size. A few dozen exceptions in reference
+cycles can keep hundreds of megabytes of buffers, and each closed connection keeps 10 to 140 kB.
 
-glibc keeps what was freed for the next who asks, 128 MB of it (`runtime.raise_memory_thresholds`). Loading the modules
-alone leaves 10 MB.
+glibc keeps up to 128 MB of freed memory for reuse (`runtime.raise_memory_thresholds`). Loading the modules alone
+leaves 10 MB.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import sys
 from collective.core.sizes import MIB
 
 GROWTH_BYTES = 256 * MIB
-FREED_BYTES = 4 * MIB  # so much more or less than after the last time is worth a look
+FREED_BYTES = 4 * MIB  # trim again when the resident size has changed by this much
 MANY_BLOCKS = 800_000  # of Python's allocator; with more, examining all objects at rest holds the loop too long
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class GrowthWatch:
-    """One process's. `look` takes some microseconds."""
+    """Watches the resident size of this process. `look` takes some microseconds."""
 
     def __init__(self) -> None:
         self._descriptor = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)

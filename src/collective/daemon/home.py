@@ -87,7 +87,7 @@ class Home(HomeFolder):
 
     def _configs_with(self, *keys: bytes) -> Iterator[CoordinatorConfig]:
         """The settings of this process's `--config` file, or else of the coordinator's and then of config.json. Files
-        that mention none of these keys are not worth loading, which takes a quarter of a command's start."""
+        that mention none of the keys are skipped: loading one takes a quarter of a command's start."""
         noted = ""
         with _reading(note := self.path / "config-file"), contextlib.suppress(PermissionError):
             noted = "" if self.config_file else read_text(note)
@@ -116,9 +116,10 @@ class Home(HomeFolder):
 
     @contextlib.contextmanager
     def being_made(self, *, recovering: bool = False) -> Iterator[Home]:
-        """A home inside this one that takes its place when the block ends well; until then there is none.
+        """Yield a temporary home inside this one, and move it into place when the block succeeds. Until then this
+        folder is no home.
 
-        What an interrupted attempt left is made anew; what `join --request` keeps here is taken along. Raises:
+        The remains of an interrupted attempt are deleted; the keys that `join --request` left here are copied. Raises:
         Misconfigured as `check_unused` does, Full.
         """
         self.check_unused(recovering=recovering)  # before the lock, which its running coordinator holds
@@ -159,7 +160,7 @@ class Home(HomeFolder):
                 path.unlink()
 
     def _move_into_place(self, unfinished: Home) -> None:
-        """Move everything to its place; the file that makes a home of it comes last, and all is synced before."""
+        """Move the files into this folder. `LAST_FILE`, which makes it a home, comes last, after the rest is synced."""
         ensure_private_directory(self.identity)
         shutil.rmtree(self.heads, ignore_errors=True)
         for path in unfinished.path.iterdir():
@@ -177,8 +178,9 @@ class Home(HomeFolder):
                 sync_folder(folder)
 
     def head_folders(self, storage_path: str = "") -> tuple[list[Path], Callable[[], bool]]:
-        """Where this machine keeps the signed heads: the home's own folder and its node's disk; and whether that is
-        there. A home that remembers no disk may be on a new machine, and needs the heads on the one it gets."""
+        """The folders in which this machine keeps the signed heads (in the home and on its node's disk), and a check
+        whether that disk is mounted. A home that remembers no disk may be on a new machine, and needs the heads on
+        whichever disk it gets."""
         from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
 
         storage, remembered = storage_path or self.last_storage_path(), self.path / f"{EMBEDDED_NODE}.disk"
@@ -253,7 +255,7 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ left
 
     def note_left(self) -> None:
-        """Durable: no start of the coordinator, by a service manager for one, undoes it."""
+        """Record durably that this home left the federation, so that an automatic restart does not undo it."""
         replace_file(self.path / "left", b"", 0o600)
 
     def come_back(self) -> None:
@@ -276,8 +278,8 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ listening.json
 
     def note_listening(self, endpoint: feed_pb2.Endpoint) -> None:
-        """Where this home's coordinator is reached from this machine, whatever it tells others. One that listens
-        where it did before starts on a full disk too."""
+        """Record where programs of this machine reach the coordinator, whatever it advertises. Written only if changed,
+        so that the coordinator starts on a full disk too."""
         if self.listening() != [endpoint]:
             replace_file(self.listening_file, json.dumps(MessageToDict(endpoint)).encode() + b"\n")
 
@@ -302,7 +304,7 @@ class Home(HomeFolder):
             return {}
 
     def save_lasting_ports(self, ports: Mapping[Gateway, Mapping[int, int]]) -> None:
-        """Replace it. What a full disk keeps from being noted stays open."""
+        """Replace the list. If the disk is full it is not saved, and the next start does not close these ports."""
         rows = [{"router": at.address, "own": at.own_address, "ports": opened} for at, opened in ports.items()]
         with contextlib.suppress(OSError):
             replace_file(self.path / "router-ports.json", json.dumps(rows).encode() + b"\n")
@@ -310,7 +312,7 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ health.json
 
     def health_history(self) -> HealthHistory:
-        """What was seen before; a broken file is nothing seen yet."""
+        """The saved history; an empty one if the file is missing or broken."""
         try:
             return HealthHistory.read(json.loads((self.path / "health.json").read_text()))
         except (OSError, ValueError, TypeError, AttributeError, LookupError):
@@ -354,9 +356,9 @@ class Home(HomeFolder):
             ) from error
 
     def peers_saved_since(self) -> Callable[[], dict[str, list[feed_pb2.Endpoint]] | None]:
-        """To be asked often: what the peer directory says when it was replaced since it was asked last, else None.
+        """A function for polling: it returns the saved peers if their file was replaced since its last call, else None.
 
-        Raises nothing: what was known serves until the peer directory can be read, or is written anew.
+        It raises nothing: the caller keeps what it knew until the file can be read, or is written again.
         """
 
         def file_stamp() -> tuple[int, int] | None:

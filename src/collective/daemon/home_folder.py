@@ -115,7 +115,7 @@ class HomeFolder:
 
     @property
     def start_line(self) -> str:
-        """What a person types to start the coordinator: as it was started last, and by whom."""
+        """The command that starts the coordinator like last time: with those options, or by its service manager."""
         kept = self._kept_start_line()
         if kept.startswith(SERVICE_COMMANDS):
             return kept
@@ -257,9 +257,9 @@ class HomeFolder:
             os.close(descriptor)
 
     def listening_process(self) -> int:
-        """The number of the coordinator that listens for this home's commands, also while it is suspended; 0: none.
+        """The pid of the coordinator that listens on the control socket, even if it is suspended; 0 for none.
 
-        Source: unix(7), SO_PEERCRED: of who called listen(2).
+        Source: unix(7), SO_PEERCRED gives the process that called listen(2).
         """
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.setblocking(False)  # probes fill the backlog of a suspended one
@@ -271,8 +271,9 @@ class HomeFolder:
             return int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
     def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, Any]]:
-        """What the home's mount processes say of themselves. Records of those that are gone are removed, unless the
-        kernel still has their mount. `in_any_container`: also those whose pids and paths mean nothing here."""
+        """The status records of the home's running mounts. Records of ended processes are deleted, unless the kernel
+        still has their mount. `in_any_container`: include mounts in other containers, whose pids and paths mean nothing
+        here."""
         rows, ended = self._mount_records(in_any_container=in_any_container)
         for record, directory in ended.items():
             if not _is_mounted(directory) or any(row["directory"] == directory for row in rows):
@@ -282,8 +283,8 @@ class HomeFolder:
         return rows
 
     def unserved_mounts(self) -> dict[str, int]:
-        """Folders where programs get errors, since the mount's process was killed or failed (0), or wait, since it is
-        suspended (its number)."""
+        """Mount points that no process serves: with the pid of a suspended process (programs hang there), or 0 for one
+        that was killed or failed (programs get errors)."""
         rows, ended = self._mount_records()
         there = {row["directory"]: row["pid"] for row in rows}
         unserved = {directory: pid for directory, pid in there.items() if is_suspended(pid)}
@@ -291,7 +292,7 @@ class HomeFolder:
         return {directory: pid for directory, pid in sorted(unserved.items()) if _is_mounted(directory)}
 
     def _mount_records(self, *, in_any_container: bool = False) -> tuple[list[dict[str, Any]], dict[Path, str]]:
-        """(of those that run, folders of the others by their records)."""
+        """(the records of running mounts, the mount points of ended ones by their record's file)."""
         rows, ended, records = [], {}, []
         with contextlib.suppress(OSError):  # `unreadable_journals` reports it
             records = sorted(self.mounts.glob("*.json"))
@@ -302,7 +303,7 @@ class HomeFolder:
                     continue
                 row = json.loads(text)
                 if process_start(row["pid"]) == row["started"]:  # a number alone may be another process by now
-                    if is_suspended(row["pid"]):  # then programs wait there, and it cannot say so itself
+                    if is_suspended(row["pid"]):  # programs hang in its mount, and it cannot report that itself
                         row["trouble"] = f"its process is suspended; {continue_line(row['pid'])} continues it"
                     rows.append(row)
                 elif not is_locked(record.with_suffix(".lock")):

@@ -69,7 +69,7 @@ NODE_PORTS = 64  # more than a machine has disks
 
 @dataclass(frozen=True)
 class KnownCode:
-    """A code, what it gives, and the data port (HOST:PORT) of the home that says so."""
+    """A code, the offer behind it, and the data port (HOST:PORT) of the home that made the offer."""
 
     keys: InviteKeys
     offer: Offer
@@ -95,13 +95,14 @@ async def look_up(keys: InviteKeys, places: Sequence[str], clock: Clock) -> Know
     try:
         return await first_to_succeed([partial(ask, *port) for port in _ports(places)], dispose=lambda code: None)
     except CollectiveError:
-        if refusals:  # a home that knows the code says most
+        if refusals:  # prefer the error of a home that knows the code
             raise min(refusals, key=lambda error: isinstance(error, NotFound)) from None
         raise
 
 
 def _ports(places: Sequence[str]) -> list[tuple[str, int]]:
-    """A host alone has two: the one that routers forward, and the next, where alone earlier releases answer."""
+    """A host without a port gets two: the default, which routers forward, and the next, the only one at which earlier
+    releases answer."""
     return list(dict.fromkeys(parse_host_port(place, DEFAULT_PORT + step) for step in (0, 1) for place in places))
 
 
@@ -124,7 +125,7 @@ def begin_joining(home: Home, code: KnownCode, member: str, reach: Reachability)
 
 
 def keep_request(home: Home, pending: admission_pb2.PendingJoin) -> None:
-    """Durable before it is sent: the admitted home knows it."""
+    """Save the request durably before it is sent, so that an interrupted join can send the same one again."""
     ensure_private_directory(home.path)
     pending.format = FORMAT
     write_private(home.joining, pending.SerializeToString())
@@ -148,11 +149,11 @@ def kept_request(home: Home) -> admission_pb2.PendingJoin | None:
 async def finish_joining(
     home: Home, pending: admission_pb2.PendingJoin, clock: Clock, waiting: Callable[[str], None]
 ) -> admission_pb2.Bundle:
-    """Ask until this home is admitted, then create it; returns the bundle that admitted it. `waiting` is called once
-    with the member whose home has to agree.
+    """Send the request until this home is admitted, then create the home; returns the bundle that admitted it.
+    `waiting` is called once with the member whose home has to agree.
 
-    Raises: what the others refused with; then the request is forgotten, unless an address that was added later may
-    lead to a stranger.
+    Raises: the other home's refusal. The saved request is then deleted, unless the refusal may come from an unrelated
+    server at an address that was added later.
     """
     try:
         raw = await _admission(pending, waiting)
@@ -174,8 +175,8 @@ async def finish_joining(
 
 
 def place_as_endpoint(place: str, reported: Sequence[feed_pb2.Endpoint]) -> feed_pb2.Endpoint:
-    """Where a home answered a guest. One that `reported` two ports may be of an earlier release, which takes calls at
-    the port before."""
+    """The endpoint of a home that answered a caller without a certificate at `place`. One that `reported` two ports may
+    run an earlier release, which takes gRPC calls at the port before."""
     host, port = parse_host_port(place, DEFAULT_PORT + 1)
     has_one_port = port == DEFAULT_PORT or any(end.lane == end.grpc for end in reported)
     grpc = join_host_port(host, port if has_one_port else port - 1)
@@ -211,10 +212,10 @@ async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
 
 
 async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozenset()) -> dict[bytes, str]:
-    """Take in what the others share with this home; id and path of the DataStores that can be read then.
+    """Sync with the other members; returns the paths of the readable DataStores by id.
 
-    Ends when one can be read, or all that are `wanted`; or when the time is over: a member that was away is met when
-    the coordinator runs.
+    Ends when one is readable and so are all that are `wanted`, or after `MEETING_SECONDS`: the coordinator syncs later
+    with members that were away.
     """
     with home.locked():
         context = open_context(home, clock, SILENT)

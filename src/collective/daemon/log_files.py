@@ -1,4 +1,4 @@
-"""The logs that a home keeps of its own processes: written beside stderr, cut by size, read by `collective logs`.
+"""The logs that a home keeps of its own processes: written besides stderr, rotated by size, read by `collective logs`.
 
 `coordinator.log`, `node.log` and `mount.log` hold an event a line (JSON), and whatever else a process said.
 """
@@ -19,7 +19,7 @@ from typing import IO, Any
 PROCESSES = ("coordinator", "node", "mount")
 LEVELS = ("debug", "info", "warning", "error")
 TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"  # in UTC; also that of the audit log
-MOST_BYTES = 8 << 20  # of one log; as much again is kept of what was before
+MOST_BYTES = 8 << 20  # of one log file; one rotated file is kept too
 LAST_BYTES = 1 << 20  # of a log, searched for the error that a process ended with
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error
 # Earlier versions logged no severity; their events' names end with what happened.
@@ -28,7 +28,7 @@ _OLD_WARNING = re.compile(r"(ended|late|silent|refused|held|warning|unavailable|
 
 
 class LogFile:
-    """Takes what a process also writes to stderr. Where that is this very file, it only rotates it. Thread-safe."""
+    """A log file for what a process writes to stderr. If stderr is this file, it is only rotated. Thread-safe."""
 
     def __init__(self, path: Path, stderr: IO[str]) -> None:
         self._path = path
@@ -69,7 +69,7 @@ def open_log_file(path: Path) -> io.FileIO:
 
 @dataclass(frozen=True)
 class LogLine:
-    """One line of a log. `time` as ISO 8601 in UTC; `event` "" for what is no event, whose text is in `fields`."""
+    """One line of a log. `time`: ISO 8601 in UTC. A line that is no event has `event` "" and its text in `fields`."""
 
     time: str
     process: str
@@ -78,7 +78,7 @@ class LogLine:
 
     @property
     def text(self) -> str:
-        """For people; others chose some of its words."""
+        """The line for people. It may contain text from other members, so escape it for a terminal."""
         if not self.event:
             return str(self.fields.get("text", ""))
         shown = (f"{name}={value}" for name, value in self.fields.items() if name != "severity")
@@ -108,7 +108,7 @@ class LogTail:
     _rest: bytes = field(default=b"", repr=False)
 
     def earlier(self) -> Iterator[LogLine]:
-        """What stands in the file before the present one."""
+        """The lines of the rotated file."""
         with contextlib.suppress(OSError):
             for line in self.path.with_suffix(".log.1").read_bytes().splitlines():
                 yield self._parse(line)
@@ -148,7 +148,7 @@ class LogTail:
 
 
 def _file_id(path: Path) -> tuple[int, int]:
-    """Another one for each file that had the path; (0, 0) for none."""
+    """(device, inode), which changes when the file is replaced; (0, 0) if there is none."""
     try:
         found = path.stat()
     except OSError:
@@ -157,7 +157,7 @@ def _file_id(path: Path) -> tuple[int, int]:
 
 
 def last_error(path: Path, since_bytes: int) -> tuple[str, str]:
-    """Why a process ended that began to log at `since_bytes`: its message and remedy, "" for none."""
+    """The message and hint of the last error logged after offset `since_bytes`; both "" if there is none."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)  # less than `since_bytes` when the log was rotated
@@ -173,7 +173,7 @@ def last_error(path: Path, since_bytes: int) -> tuple[str, str]:
 
 
 def rotate_log(path: Path) -> None:
-    """Put a log aside that grew large."""
+    """Rename the log to `.log.1` if it exceeds `MOST_BYTES`."""
     with contextlib.suppress(OSError):
         if path.stat().st_size > MOST_BYTES:
             path.replace(path.with_suffix(".log.1"))

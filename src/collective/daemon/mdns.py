@@ -43,9 +43,9 @@ from collective.net.endpoints import EVERYWHERE, LAST_PORT, Address, is_loopback
 SERVICE = "_collective._tcp.local."
 INSTANCE_CONTEXT = "collective 2026 mdns instance 1"
 NAME_CHARACTERS = 40  # of a member's name, for people; with the hash they fit a label of 63
-ASK_SECONDS = 1.5  # two questions, in case one is lost; who said it in the last second answers after that (RFC 6762, 6)
+ASK_SECONDS = 1.5  # two queries, in case one is lost; a responder repeats a record only after 1 s (RFC 6762, 6)
 MAX_PLACES = 8
-MAX_ANSWERS = 64  # places that one question takes in
+MAX_ANSWERS = 64  # addresses that one query collects
 MAX_ADDRESSES = 16  # of this machine; more would not fit one packet beside the rest
 POLL_SECONDS = 10.0  # until a changed address of this machine is noticed
 ANSWER_SECONDS = 4.0
@@ -62,7 +62,7 @@ def is_wanted(configured: bool | None, host: str) -> bool:
 
 
 class LocalDiscovery:
-    """One home's. Where there is no multicast no member is found, and nothing else is amiss."""
+    """Announces one home and looks up other members. Without multicast it finds none, and nothing else fails."""
 
     def __init__(self, member: str, root_sha256: str, observer: Observer) -> None:
         """`root_sha256`: 64 hex digits, of the federation's root certificate."""
@@ -83,7 +83,7 @@ class LocalDiscovery:
     async def run(self, host: str, port: int, data_port: int) -> None:
         """Announce this home, which listens on `host`, gRPC on `port`. Ends only by cancellation.
 
-        Anew when this machine's addresses change, and again and again where there is no multicast.
+        Announces it again when this machine's addresses change, and keeps retrying while there is no multicast.
         """
         self._settled.clear()
         while True:
@@ -118,7 +118,7 @@ class LocalDiscovery:
                 server=_host_of(instance),
                 parsed_addresses=[str(interface.ip) for interface in here],
             )
-            # not asked first whether the name is taken: it would be this member, or a liar who cannot prove it
+            # no probing for name conflicts: the other responder would be this member, or an impostor
             await (await zeroconf.async_register_service(info, cooperating_responders=True))
             self._zeroconf, self._unavailable = zeroconf.zeroconf, ""
             self._observer.info("mdns.announced", addresses=", ".join(str(one.ip) for one in here))
@@ -150,7 +150,7 @@ class LocalDiscovery:
         try:
             # by multicast: an answer to this address alone may reach another responder of this machine, like avahi
             ask = AsyncServiceInfo(SERVICE, name).async_request(zeroconf, ASK_SECONDS * 1000, DNSQuestionType.QM)
-            await asyncio.gather(ask, asyncio.sleep(ASK_SECONDS))  # the first to answer may be a liar
+            await asyncio.gather(ask, asyncio.sleep(ASK_SECONDS))  # the first answer may be forged
         finally:
             zeroconf.async_remove_listener(answers)
         found = [place for place in answers.places if self._is_plausible(place[0])]
@@ -159,7 +159,7 @@ class LocalDiscovery:
         return [join_host_port(str(address), port) for address, port in some]
 
     def _is_plausible(self, address: Address) -> bool:
-        """Only addresses of this network count: a false answer must not send a home elsewhere, or to itself."""
+        """Only addresses of this network count: a forged answer must not send a home elsewhere, or to itself."""
         if address.is_loopback != all(interface.ip.is_loopback for interface in self._interfaces):
             return False
         if address.is_unspecified or address.is_multicast or address.is_reserved:
@@ -174,16 +174,17 @@ class LocalDiscovery:
 
 async def _address_changed(host: str, here: list[Interface]) -> None:
     with contextlib.closing(NetworkMonitor()) as monitor:
-        is_due = True  # it may have changed before there was news
+        is_due = True  # they may have changed before the monitor was opened
         while True:
             await sleep_about(POLL_SECONDS)
             if (monitor.has_changed() or is_due) and own_interfaces(host) != here:
                 return
-            is_due = not numeric_address(host)  # what a name stands for changes without news
+            is_due = not numeric_address(host)  # netlink does not report that a host name resolves differently
 
 
 class _Answers(RecordUpdateListener):
-    """What is said of one instance, taken as it comes: the library's cache keeps what lives longest, lies first."""
+    """Collects the answers about one instance as they arrive. zeroconf's cache keeps the records with the longest TTL,
+    which favours forged ones."""
 
     def __init__(self, name: str, host: str) -> None:
         self._name, self._host = name.lower(), host.lower()
@@ -197,13 +198,13 @@ class _Answers(RecordUpdateListener):
         for record in hosts[:MAX_ADDRESSES] if ports else ():
             place = ipaddress.ip_address(record.address), ports[0]
             if place not in self.places:
-                if len(self.places) >= MAX_ANSWERS:  # at random: no crowd of liars hides the right one for good
+                if len(self.places) >= MAX_ANSWERS:  # at random, so that a flood cannot always hide the true one
                     self.places.pop(random.randrange(MAX_ANSWERS))
                 self.places.append(place)
 
 
 def _host_of(instance: str) -> str:
-    """The machine's name for this service alone; the one it has elsewhere does not matter here."""
+    """A host name for this service alone, independent of the machine's own."""
     return f"{instance}.local."
 
 
@@ -236,7 +237,7 @@ def _interface(address: ifaddr.IP) -> Interface:
 
 
 def _is_loopback_or_link_local(address: Address) -> bool:
-    """This machine's own, or of one cable in a way that says not which."""
+    """Such addresses are useless to other machines: an IPv6 link-local one lacks its scope."""
     return address.is_loopback or (address.version == 6 and address.is_link_local)
 
 

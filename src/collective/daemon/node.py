@@ -51,7 +51,7 @@ from collective.wire import control_pb2
 SCRUB_SECONDS = 8.0  # between two portions …
 SCRUB_CHUNKS = 128  # … of so many chunks at most
 SCRUB_BYTES_PER_SECOND = 8e6  # 20 TB in a month
-SCRUB_ROUND_SECONDS = 30 * 86400.0  # of running: the date may be wrong at any start
+SCRUB_ROUND_SECONDS = 30 * 86400.0  # of running time: the date may be wrong at any start
 SCRUB_NOTED_SECONDS = 3600.0  # so much is checked again after a crash
 RESERVE_FRACTION = 50  # one part in this many of the disk stays free, for the file system's own good
 RESERVE_LIMIT_BYTES = 5_000_000_000
@@ -157,10 +157,10 @@ async def _opened(
 
 
 async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer) -> None:
-    """Read every stored chunk once a month, at a rate that does not disturb; broken ones are set aside. `note` keeps
-    the position and the time until the next round over a restart; who removes it has that round begin.
+    """Verify every stored chunk once a month, at a low rate, and quarantine broken ones. The file `note` keeps the
+    position and the time until the next round over a restart; deleting it starts that round.
 
-    Raises: Misconfigured when another opening is needed, as after a disk was away.
+    Raises: Misconfigured when the store has to be reopened, as after a disk was away.
     """
     scrubber, noted_at = Scrubber(store, SCRUB_BYTES_PER_SECOND, SCRUB_ROUND_SECONDS), clock.monotonic()
     with suppress(ValueError):
@@ -238,9 +238,10 @@ async def _open_store(home: HomeFolder, settings: NodeSettings, credentials: Cre
 
 
 async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: bytes) -> ChunkStore:
-    """Open the disk, and remember its marker so that an unmounted disk is never written under.
+    """Open the disk, and remember its marker, so that nothing is written into the mount point while the disk is not
+    mounted.
 
-    `ca_key_hash` stands for the home, whose chunks alone lie there.
+    `ca_key_hash` identifies the home that owns the disk.
     """
     folder = Path(settings.storage_path)
     remembered = home.path / f"{settings.name}.disk"

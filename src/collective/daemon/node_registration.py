@@ -1,4 +1,4 @@
-"""Registers a node with its coordinator, which tells it how to judge tickets and renews its certificate."""
+"""Registers a node with its coordinator, which sends it the key for verifying tickets and renews its certificate."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a
 REGISTER_SECONDS = 60.0  # at the latest; a lost connection to the coordinator is noticed at once
 POLL_SECONDS = 10.0  # between registrations by gRPC, where no connection shows that the coordinator has restarted
 RETRY_SECONDS = 0.3
-PATIENCE_SECONDS = 5.0  # a coordinator that starts at the same time is no news
+PATIENCE_SECONDS = 5.0  # before a failure is logged: the coordinator may be starting too
 TIMEOUT_SECONDS = 3.0
 
 Places = Callable[[], Awaitable[Sequence[str]]]
@@ -56,7 +56,7 @@ def fixed_places(place: str) -> Places:
 
 @dataclass(frozen=True)
 class Registration:
-    """One node's. `identity` is the folder where its certificates are kept."""
+    """Keeps one node registered. `identity` is the folder with its certificates."""
 
     dial: Dial
     credentials: Credentials
@@ -196,9 +196,10 @@ class Registration:
 
 
 def _published_data_address(host: str, port: int, coordinator: str) -> str:
-    """Where to be dialled: as it listens; a node that listens everywhere has the address it asks its coordinator from.
+    """The data address that the node advertises. One that listens on all addresses names the one from which it reaches
+    its coordinator.
 
-    On its coordinator's own machine it says that it listens everywhere, and the coordinator knows where that is.
+    On the coordinator's machine it names the wildcard address, which the coordinator resolves.
     """
     if host not in EVERYWHERE:
         return join_host_port(host, port)

@@ -19,7 +19,7 @@ MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
 TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its own, as WireGuard has
 INTERFACES = Path("/sys/class/net")
 GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400  # links, addresses and routes of both families; linux/rtnetlink.h, RTMGRP_*
-MOST_MESSAGES = 64  # read in one look; those that are left are news at the next
+MOST_MESSAGES = 64  # read in one poll; any that are left count as a change at the next
 MESSAGE_BYTES = 16  # their headers: the caller looks up what changed
 
 
@@ -43,7 +43,7 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
 
 
 async def watch_addresses(changed: Callable[[], None]) -> None:
-    """Call `changed` whenever this machine has other addresses than before, and after the first look: one may have
+    """Call `changed` whenever this machine has other addresses than before, and after the first poll: one may have
     come since the caller started. Ends by cancellation."""
     known: list[tuple[str, str]] | None = None
     with closing(NetworkMonitor()) as monitor:
@@ -80,7 +80,7 @@ def uplink_names() -> set[str]:
 class NetworkMonitor:
     """Tells whether the network changed, without reading all interfaces, addresses and routes. Source: rtnetlink(7).
 
-    Where the kernel reports nothing (no Linux, a sandbox, no free descriptor), every look has news.
+    Where the kernel reports nothing (no Linux, a sandbox, no free descriptor), it always reports a change.
     """
 
     def __init__(self) -> None:
@@ -105,7 +105,7 @@ class NetworkMonitor:
         return True
 
     def close(self) -> None:
-        """Every look has news from now on."""
+        """From now on `has_changed` is always true."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

@@ -34,14 +34,14 @@ def _owner(folder: Path) -> str:
 
 
 def note_owner(folder: Path, ca_key_hash: bytes) -> None:
-    """Note on a disk whose chunks it has, unless it says so. A full disk works without."""
+    """Record on a disk which home owns it, unless it names one already. A full disk works without."""
     with contextlib.suppress(OSError, Misconfigured):
         if not _owner(folder):
             replace_file(folder / OWNER, f"{ca_key_hash.hex()}\n".encode())
 
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
-    """A home deletes chunks that it does not know. Raises: Misconfigured, where another home's may lie."""
+    """Raises: Misconfigured if the disk belongs to another home: this one would delete its chunks as unknown."""
     if _owner(folder) not in ("", ca_key_hash.hex()):
         raise Misconfigured(
             f"{folder} has the chunks of another home, which this one would delete after a week",
@@ -72,7 +72,7 @@ def note_disk(home: HomeFolder, node: str, folder: Path) -> None:
 
 
 def note_limits(home: HomeFolder, node: str, *, limits_reads: bool) -> None:
-    """Have programs of this machine read through a node that limits its reads, and past any other."""
+    """Record whether the node limits its reads. If so, local programs read through it, not from its disk."""
     note = home.path / f"{node}{LIMITED}"
     with contextlib.suppress(OSError):
         if limits_reads:
@@ -82,7 +82,7 @@ def note_limits(home: HomeFolder, node: str, *, limits_reads: bool) -> None:
 
 
 def folder_id(folder: Path) -> bytes:
-    """The same for all processes of this machine that see this very folder; empty where there is none. Blocks."""
+    """Identifies a folder among all processes of this machine, also in containers; empty if it is missing. Blocks."""
     try:
         status = folder.stat()
         return b"%s %d %d" % (BOOT_ID.read_bytes().strip(), status.st_dev, status.st_ino)

@@ -16,7 +16,7 @@ LONGEST_SECONDS = 3700.0  # whatever a clock says
 
 
 class PathBlocks:
-    """Asked for every read: looks at the file a few times a second."""
+    """Consulted for every read, so it reloads the file only a few times a second."""
 
     def __init__(self, home: Path, clock: Clock) -> None:
         self._file = home / FILE
@@ -25,7 +25,7 @@ class PathBlocks:
         self._until: dict[str, dict[str, float]] = {}
 
     def kinds(self, domain: str) -> Iterable[str]:
-        """Out of use to this member now."""
+        """The kinds of paths to this member that are disabled now."""
         now = self._clock.monotonic()
         if now >= self._next_read_at:
             self._next_read_at = now + POLL_SECONDS
@@ -36,7 +36,7 @@ class PathBlocks:
         return [kind for kind, until in self._until.get(domain, {}).items() if wall < until < wall + LONGEST_SECONDS]
 
     def put(self, domain: str, kinds: Iterable[str], seconds: float) -> None:
-        """Out of use from now on; 0 seconds: in use again."""
+        """Disable these kinds for `seconds`; 0 enables them again."""
         until, wall = self._read(), self._clock.wall()
         until.setdefault(domain, {}).update(dict.fromkeys(kinds, wall + seconds))
         if all(end <= wall for ends in until.values() for end in ends.values()):

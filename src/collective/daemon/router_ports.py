@@ -40,10 +40,11 @@ MAX_UPNP_ANSWER_BYTES = 16 << 10
 
 @dataclass
 class RouterPorts:
-    """`ports`: those of calls, of data, and more, on which this machine listens; none: the owner did not agree.
+    """`ports`: the gRPC port, the data port and further ones on which this machine listens; empty unless the owner
+    agreed to open them.
 
-    `nonce`: 12 bytes of this home's own, by which the router knows it again. `changed` is called when `endpoints` has
-    another answer.
+    `nonce`: 12 bytes by which the router recognises this home's mappings. `changed` is called when the result of
+    `endpoints` changes.
     """
 
     nonce: bytes
@@ -53,7 +54,7 @@ class RouterPorts:
     ports: Sequence[int] = ()
     gateways: Callable[[], Sequence[Gateway]] = default_gateways
     connected: Callable[[], Iterable[str]] = tuple
-    problem: str = "it was not asked yet"  # why no other home receives a port of it, "" when they are
+    problem: str = "it was not asked yet"  # why `endpoints` is empty, else ""
     _opened: dict[Gateway, list[OpenedPort]] = field(default_factory=dict)
     _by_upnp: set[Gateway] = field(default_factory=set)
     _permanent: dict[Gateway, dict[int, int]] = field(default_factory=dict)
@@ -134,7 +135,7 @@ class RouterPorts:
         self._report_endpoints()
 
     def _report_endpoints(self) -> None:
-        """Tell when others need other addresses."""
+        """Log the endpoints and call `changed`, if they have changed."""
         reported = self.endpoints()
         if reported != self._reported:
             self._reported = reported
@@ -173,7 +174,7 @@ class RouterPorts:
                 self._remember(gateway, ())
 
     def _remember(self, gateway: Gateway, opened: Iterable[OpenedPort]) -> None:
-        """Note for the next start which ports have no end."""
+        """Save which mappings are permanent, for the next start."""
         permanent = {port.internal_port: port.external_port for port in opened if not port.lifetime_seconds}
         if permanent != self._permanent.get(gateway, {}):
             self._permanent[gateway] = permanent

@@ -50,9 +50,9 @@ class SystemClock:
 
 
 class LogObserver(Observer):
-    """Writes each event as one JSON line: time, event, fields, severity. `kept`: a log of the home that takes them too.
+    """Writes each event as one JSON line: time, event, fields, severity. `kept`: a log file that gets the lines too.
 
-    With such a log a terminal gets warnings and errors alone, in words: who looks there wants to know what is wrong.
+    With such a file, a terminal shows only warnings and errors, as plain text.
     """
 
     def __init__(self, stream: IO[str], *, debug: bool = False, kept: Path | None = None) -> None:
@@ -214,7 +214,7 @@ def until_parent_stops() -> Iterator[asyncio.Event]:
     """An event for a child of the coordinator: it is set when the parent closes the child's stdin, or dies.
 
     Ctrl-C and service managers signal all processes of a home at once, while the coordinator still needs this one to
-    put away what its mounts hand in. So a signal alone counts only after `SIGNAL_GRACE_SECONDS`.
+    store what its mounts flush. So a signal alone counts only after `SIGNAL_GRACE_SECONDS`.
     """
     loop, stdin = asyncio.get_running_loop(), sys.stdin.fileno()
     with until_stopped(SIGNAL_GRACE_SECONDS) as stop:
@@ -256,7 +256,7 @@ def exit_within(seconds: float, observer: Observer, lock: Path | None = None) ->
 
 
 def ready(line: str) -> None:
-    """Tell the process that started this one that it serves now; a person also how it ends."""
+    """Report readiness on stdout and to the service manager. On a terminal, also say how to stop the process."""
     with contextlib.suppress(OSError):  # a file on a full disk
         print(printable(line), flush=True)
     notify_service_manager("READY=1", line)

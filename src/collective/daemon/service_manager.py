@@ -47,7 +47,7 @@ def unit_start_line(cgroup: Path = OWN_CGROUP) -> str:
 
 
 async def feed_watchdog() -> None:
-    """Tell the manager at half its watchdog's time that the event loop turns. Returns at once if it has none."""
+    """Ping the service manager's watchdog from the event loop, twice per timeout. Returns at once if there is none."""
     period = int(os.environ.pop("WATCHDOG_USEC", "0")) / 2e6
     if period and os.environ.pop("WATCHDOG_PID", str(os.getpid())) == str(os.getpid()):
         while True:

@@ -1,11 +1,11 @@
-"""Brings a stolen home back under another name, since whoever has its machine has its keys too.
+"""Brings a stolen home back under another name, since the thief has its keys too.
 
     a friend's code, the words --recover_home--> the old member's home, inside the new one's folder
     its coordinator runs here --everything is back--> it revokes the lost machine, and invites its successor
     the new home --joins, and can read everything--> the old member's home is deleted here
 
-An interrupted attempt goes on where it was. What is left to do is said in the old member's feed: whoever admits members
-removes that member, and then the successor adopts its DataStores (admission/invite_commands, transfer/api/control).
+An interrupted attempt resumes. The old member's feed records what is left to do: the home that admits members removes
+that member, and then the successor adopts its DataStores (admission/invite_commands, transfer/api/control).
 """
 
 from __future__ import annotations

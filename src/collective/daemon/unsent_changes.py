@@ -35,11 +35,11 @@ FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free
 
 @dataclass(frozen=True)
 class UnsentJournal:
-    """What one journal holds that the library does not show.
+    """The changes in one journal that the library does not show yet.
 
-    `directory`: where its mount is or was, "" when that is not known. `mounted`: the mount runs; else the coordinator
-    sends what it left. `changes`: counted up to LISTED_CHANGES; 0 of a mount that was killed before it could count
-    them. `since_milliseconds`: since 1970, when they began to be held up. `listed`: the first of them.
+    `directory`: its mount point, "" if unknown. `mounted`: the mount runs; otherwise the coordinator sends what it
+    left. `changes`: counted up to LISTED_CHANGES; 0 if the mount was killed before it could count them.
+    `since_milliseconds`: since 1970, when they began to be held up. `listed`: the first of them.
     """
 
     directory: str = ""
@@ -64,15 +64,15 @@ class UnsentJournal:
 
 
 class _OnFullDisk(UnsentJournal):
-    """Its process cannot rewrite the file, and so cannot report that the disk holds it up."""
+    """A journal whose process cannot rewrite `unsent.json`, and so cannot report that the disk is full."""
 
     reason = "the disk of the mount's journal is full"
     hint = "make room on the disk of the home"
 
 
 class UnsentRecord:
-    """Keeps the file of a journal that this process has. `directory` of its mount; "" in a recovery process, which
-    leaves what the mount said."""
+    """Maintains `unsent.json` for a journal that this process owns. `directory`: the mount point; "" in a recovery
+    process, which keeps the one that the mount recorded."""
 
     def __init__(self, journal: Path, directory: str) -> None:
         self._path = journal / FILE
@@ -87,19 +87,21 @@ class UnsentRecord:
         self._recorded = replace(counted, since_milliseconds=since)
 
     def close(self) -> None:
-        """The last `write`. A recovery process has the journal before it rewrites the file, and is no mount."""
+        """Write the file a last time, as not mounted: a recovery process takes the journal before it rewrites the file,
+        and must not be taken for a mount meanwhile."""
         self._recorded = replace(self._recorded, mounted=False)
         self.write()
 
     def discard_requests(self) -> dict[int, Path]:
-        """Those that commands are making, by the change's number. Removing one says that the change is discarded."""
+        """The request files that commands hold locked, by change number. Deleting one confirms the discard."""
         requests = {number: _request(self._path.parent, number) for number in discardable(self._recorded)}
         with suppress(OSError):
             return {number: request for number, request in requests.items() if is_locked(request)}
         return {}
 
     def write(self) -> None:
-        """A disk that does not take it leaves what this process wrote. While nothing changes, nothing is written."""
+        """Write the file if it is out of date. After a failure this process's last version stays; that of an earlier
+        process is deleted."""
         with suppress(OSError):
             if self._recorded == self._written and not _is_outdated(self._path.parent):
                 return
@@ -131,7 +133,7 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
 
 
 def count_unsent(mounts: Path) -> int:
-    """How many changes they hold, for `format_unsent`; one of a journal whose mount could not count them."""
+    """How many changes the journals hold, for `format_unsent`; one for a journal that was not counted."""
     return sum(journal.changes or 1 for journal in read_unsent(mounts))
 
 
@@ -173,7 +175,7 @@ def _is_unwritable(journal: Path) -> bool:
 
 
 def _is_outdated(journal: Path) -> bool:
-    """Whether the journal went on after its file was written."""
+    """Whether the journal has records that are newer than its `unsent.json`."""
     try:
         return (journal / FILE).stat().st_mtime_ns < newest_record(journal)
     except FileNotFoundError:

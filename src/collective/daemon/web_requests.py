@@ -38,7 +38,7 @@ class WebAnswer(NamedTuple):
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """A POST that is sent elsewhere would arrive as a GET without its content, and its token with a stranger."""
+    """A redirected POST would arrive as a GET without its body, and could leak its token to another server."""
 
     def redirect_request(self, *arguments: object) -> None:
         return None

@@ -45,7 +45,7 @@ class WebRequest:
 
 
 def write_alert(home: str, due: DueAlerts) -> Alert:
-    """`home`: the member that tells."""
+    """Compose the message. `home`: the member that sends it."""
     first = (due.new or due.over)[0]
     count = len(due.new) + len(due.over)
     more = f" and {count - 1} more" if count > 1 else ""

@@ -35,7 +35,7 @@ class Problem:
     told: bool = False
 
     def see(self, finding: Finding, elapsed_seconds: float) -> None:
-        """It is present, so long after the last look."""
+        """Record that the problem is present, `elapsed_seconds` after the last check."""
         if finding.severity == "error" and self.finding.severity != "error":
             self.told = False
         if finding.severity == self.finding.severity or not self.told:
@@ -66,7 +66,7 @@ class AlertState:
     def look(
         self, findings: Iterable[Finding], elapsed_seconds: float, after_seconds: float = AFTER_SECONDS
     ) -> DueAlerts:
-        """What is wrong now, so long after the last look; what is to be sent."""
+        """Take the current findings, `elapsed_seconds` after the last ones, and return the alerts that are due."""
         present = {_key_of(finding): finding for finding in findings}
         for name, finding in present.items():
             known = self.problems.get(name)
@@ -104,7 +104,7 @@ class AlertState:
         self._pause.reset()
 
     def failed(self) -> None:
-        """It did not; all of it is due again later."""
+        """The message was not accepted. Its alerts are due again after a backoff."""
         self._retry_seconds = self._pause.next()
 
     def to_document(self) -> list[dict[str, Any]]:
@@ -130,7 +130,7 @@ def _is_hidden(kind: str, subject: str, present: Container[tuple[str, str]]) -> 
 
 
 def _key_of(finding: Finding) -> tuple[str, str]:
-    """Without a subject its message stands for it, without the figures in it."""
+    """(kind, subject). A finding that has neither is identified by its message without the digits."""
     if finding.subject or finding.kind != "other":
         return finding.kind, finding.subject
     return finding.kind, "".join(letter for letter in finding.message if not letter.isdigit())

@@ -48,8 +48,9 @@ def node_findings(
     embedded_log: str,
     start_error: tuple[str, str],
 ) -> Iterable[Finding]:
-    """`draining`: addresses of those that are being emptied, and why one is not. `embedded_log`: of the node that the
-    coordinator starts itself, "" when it has none. `start_error`: why that does not work, and the remedy."""
+    """Problems of this home's nodes. `draining`: the nodes being drained by address, each with the error that blocks
+    it, if any. `embedded_log`: the log of the coordinator's own node, "" if it has none. `start_error`: why that node
+    does not start, and the remedy."""
     reason, hint = start_error
     if embedded_log and all(node.address.local_part != "node-01" for node in nodes):
         yield Finding(
@@ -204,7 +205,7 @@ def earlier_version_notes(reader: Reader) -> Iterable[Finding]:
 
 
 def who_replaced(own_domain: str, peers: Mapping[str, PeerState]) -> list[str]:
-    """Members that refuse this machine, since another one took its place. They may call it all the same."""
+    """Members that refuse this machine because another one took its place. They may still be connected to it."""
     revoked = f"the certificate of coord@{own_domain} was revoked"
     return [domain for domain, state in peers.items() if revoked in state.reason]
 
@@ -260,8 +261,8 @@ def member_node_findings(silent_nodes: Mapping[str, Sequence[str]]) -> Iterable[
 
 
 def invited_members(writer: FeedWriter) -> set[str]:
-    """Members that were admitted and have said nothing yet. A new home cannot tell while it lacks even the record of
-    the member that admits: it counts the others as unreachable."""
+    """Members that were admitted and have not published a member record yet. Empty in a new home that lacks even the
+    record of the admitting member: it cannot tell, and counts the others as unreachable."""
     reader = writer.reader
     silent = {member.domain for member in reader.members() if member.record is None}
     is_new = reader.root_state().signer in silent - reader.removed_members() and not writer.unverified_feeds()
@@ -269,8 +270,8 @@ def invited_members(writer: FeedWriter) -> set[str]:
 
 
 def invited_notes(writer: FeedWriter, invited: Set[str]) -> Iterable[Finding]:
-    """`invited`: who was admitted and has said nothing yet. After the loss of the database that looks so of all, whose
-    help is needed then."""
+    """Notes on members that were admitted and never connected. None in recovery mode: after the loss of the database
+    all members look like that."""
     if writer.unverified_feeds():
         return
     for member in writer.reader.members():
@@ -310,7 +311,7 @@ def full_member_notes(reader: Reader) -> Iterable[Finding]:
 
 
 def slow_findings(times: Mapping[tuple[str, str], PathTimes], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
-    """Members that are there and take long for the shortest of messages, for minutes."""
+    """Connected members whose median round trip has been slow for minutes."""
     for (domain, path), found in times.items():
         state = peers.get(domain)
         median = found.recent_seconds(0.5, SLOW_ANSWERS)
@@ -452,7 +453,7 @@ def checking_findings(copies: int) -> Iterable[Finding]:
 
 
 def certificate_findings(left_seconds: float) -> Iterable[Finding]:
-    """Of the coordinator's certificate and of the authorities above it: what is left of the one that ends first."""
+    """`left_seconds`: until the first certificate in the coordinator's chain expires."""
     if left_seconds <= 0:
         yield Finding(
             "error",

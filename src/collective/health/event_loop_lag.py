@@ -13,13 +13,13 @@ from collective.health.finding import Finding
 from collective.wire import lane_pb2
 
 BOUND_SECONDS = 0.05  # what does not disturb a film: read-ahead covers it many times over
-FINDING_SECONDS = 0.5  # what a user clicking through folders does
+FINDING_SECONDS = 0.5  # a user who clicks through folders notices this
 WINDOW_SECONDS = 60.0  # `recent` reaches back one to two of these
 
 
 @dataclass
 class LagStatistics:
-    """The longest of all, the longest lately, and how many were over the bound. Times in seconds."""
+    """The longest stall ever, the longest recent one, and how many exceeded `BOUND_SECONDS`. Times in seconds."""
 
     longest_seconds: float = 0.0
     over_bound: int = 0
@@ -28,7 +28,7 @@ class LagStatistics:
     _previous: float = 0.0
 
     def note(self, now: float, held_seconds: float) -> bool:
-        """A look that came so late; whether that is over the bound. `now` monotonic."""
+        """Record a tick that came `held_seconds` late; returns whether that exceeds the bound. `now` is monotonic."""
         self._advance_window(now)
         self.longest_seconds = max(self.longest_seconds, held_seconds)
         self._current = max(self._current, held_seconds)

@@ -29,15 +29,15 @@ class HealthHistory:
     seen: dict[str, dict[int, tuple[float, float]]] = field(default_factory=dict)
     silent_seconds: dict[str, float] = field(default_factory=dict)
     missed_seconds: dict[str, float] = field(default_factory=dict)  # the same while another member answered
-    alerts: dict[str, AlertState] = field(default_factory=dict)  # by the way that messages take
-    missed_by_day: dict[str, dict[int, float]] = field(default_factory=dict)  # the most of it, by day since 1970
+    alerts: dict[str, AlertState] = field(default_factory=dict)  # by sender name
+    missed_by_day: dict[str, dict[int, float]] = field(default_factory=dict)  # its maximum, by day since 1970
     key_backups: dict[str, int] = field(default_factory=dict)  # see `homes_with_backup`
     attendance: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: seconds looked at, away
 
     def note(
         self, wall: float, elapsed_seconds: float, stores: Mapping[str, bool | None], members: Mapping[str, bool]
     ) -> None:
-        """How it was since the last look: DataStores readable or not (None: not known), members that answer."""
+        """Record the time since the last check: which DataStores are readable (None: unknown), which members answer."""
         today = int(wall // DAY_SECONDS)
         for name, readable in stores.items():
             days = self.seen.setdefault(name, {})

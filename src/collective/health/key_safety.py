@@ -1,4 +1,4 @@
-"""Whether this home comes back after its machine is lost, and who was asked to bring a home back."""
+"""Whether this home can be recovered after the loss of its machine, and which recoveries were requested."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collective.core.address import member_identity
 from collective.core.sizes import format_count
 from collective.health.finding import Finding
 
-SHOWN_SECONDS = 7 * 86_400.0  # a notice: by then its owner has looked, or has not cared
+SHOWN_SECONDS = 7 * 86_400.0  # how long a recovery notice is shown
 
 
 def keys_document(writer: FeedWriter, homes: Collection[str], words_checked: float | None) -> dict[str, object]:
@@ -25,7 +25,7 @@ def keys_document(writer: FeedWriter, homes: Collection[str], words_checked: flo
 
 
 def key_notes(writer: FeedWriter, homes: Collection[str]) -> Iterator[Finding]:
-    """While a lost home could not be recovered from the others. A database that is being recovered does not know."""
+    """Notes for a home that could not be recovered from the others. None in recovery mode, when that is unknown."""
     own = writer.own_domain
     if writer.unverified_feeds() or not writer.reader.own_datastores():
         return
@@ -118,7 +118,8 @@ def other_homes_notes(reader: Reader, now: float) -> Iterator[Finding]:
 
 
 def reported_lost(reader: Reader, now: float) -> Iterator[str]:
-    """Members that signed nothing since a friend made a code to recover them: what they stated is of the lost disks."""
+    """Members that have signed nothing since a friend made a recovery code for them: the copies that they stated were
+    on the lost disks."""
     query = "SELECT 1 FROM members JOIN feeds USING (feed_id) JOIN meta ON key = ? WHERE domain = ? AND lamport < value"
     for one in _recent(reader, now):
         member = one.notice.member_domain

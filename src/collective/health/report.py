@@ -176,8 +176,8 @@ class StatusService:
         return [assess(self.catalog, store, reach, self.history, left) for store in stores if not store.is_deleted]
 
     def _asleep(self, nodes: Sequence[NodeRecord], of_others: Mapping[str, Sequence[str]]) -> frozenset[str]:
-        """The machines that may be off at times, the silent nodes of such members, and each home while only such nodes
-        of it are off. `of_others`: addresses of silent nodes by member."""
+        """The machines whose absence is expected: those in `sleepers`, the silent nodes of such members, and each home
+        whose silent nodes are all among these. `of_others`: addresses of silent nodes by member."""
         asleep = self.sleepers.union(*(names for domain, names in of_others.items() if domain in self.sleepers))
         own = [str(node.address) for node in nodes if node.status is None]
         silent = {**of_others, self.catalog.own_domain: own + absent_nodes(self.catalog.reader, nodes)}
@@ -331,6 +331,6 @@ class StatusService:
 
 
 def _all(each: Iterable[bool | None]) -> bool | None:
-    """False when one is; else None when one is not known."""
+    """Three-valued AND: False if any is False, else None if any is unknown."""
     found = set(each)
     return False if False in found else None if None in found else True

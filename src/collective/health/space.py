@@ -26,8 +26,8 @@ from collective.transfer.deletion.rounds import Deletion
 
 NAMED_AT_MOST = 5
 NEARLY_ALL = 0.9  # of a quota
-CACHE_SECONDS = 3.0  # how old an answer may be …
-WORK_SHARE = 50  # … and so many times as old as it took: all earlier contents are added up for it
+CACHE_SECONDS = 3.0  # a result is cached for this long …
+WORK_SHARE = 50  # … plus this many times what it took to compute: it sums up all earlier contents
 _Outlook = tuple[dict[str, Any], Counter[bytes]]  # the document, and the bytes of earlier contents by DataStore
 
 
@@ -37,7 +37,7 @@ class ReturningSpace:
 
     catalog: Catalog
     deletion: Deletion
-    _cache: tuple[float, _Outlook] | None = None  # until when it is good, and what it is
+    _cache: tuple[float, _Outlook] | None = None  # (expiry, result)
 
     def document(self) -> dict[str, Any]:
         """Times are seconds that this home's coordinator must still run.

@@ -32,8 +32,8 @@ _KEYS, _SNAPSHOT = "keys", "snapshot"
 
 @dataclass(frozen=True)
 class ReachableMembers:
-    """Members whose copies can be read now. A home is in both while all of its nodes with chunks answer, in `perhaps`
-    alone while only some do: which node has a file is not known here."""
+    """Members whose copies can be read now. A home is in `surely` and `perhaps` while all its nodes with chunks answer,
+    and only in `perhaps` while some do: which node has a file is not known here."""
 
     surely: frozenset[str]
     perhaps: frozenset[str]
@@ -44,8 +44,9 @@ class ReachableMembers:
 def reach_of(
     reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], awaited: Set[str] = frozenset()
 ) -> ReachableMembers | None:
-    """None when there is no node and no peer answers, as while no coordinator runs. Of other members' nodes their
-    member records tell. `awaited`: own nodes that had no time to register yet, and do not count as silent."""
+    """None if there is no node and no peer answers, as while no coordinator runs. The state of other members' nodes
+    comes from their member records. `awaited`: own nodes that had no time to register yet, and do not count as
+    silent."""
     others = frozenset(domain for domain, state in peers.items() if state.connected)
     if not others and not nodes:
         return None
@@ -82,7 +83,7 @@ class StoreSafety:
     recovery_copies: Mapping[str, int]  # at other homes than the owner's, of each thing that its recovery needs
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `ReachableMembers` has them, of the members that are `away`
-    counts_on_suspect_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
+    counts_on_suspect_disks: bool  # it has copies at a home with a silent node, or at one that is reported lost
 
     @property
     def path(self) -> str:
@@ -97,7 +98,7 @@ class StoreSafety:
 
     @property
     def survives(self) -> str:
-        """The loss of what; "" while nothing is stored in chunks, it has no owner, or its disks may be dead."""
+        """In words, how many homes may be lost; "" while it has no chunks, has no owner, or its disks may be dead."""
         if not self.files_by_copies:
             return ""
         least = min(self.files_by_copies)
@@ -169,7 +170,8 @@ def assess(
 
 
 def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, others: Set[str]) -> dict[str, int]:
-    """How many of the `others` have each thing. Only the owner's home knows who has its keys and grants."""
+    """For each thing that a recovery needs, how many of the `others` have it. Only the owner's home knows who has its
+    keys and grants."""
     up_to_date = reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position())
     copies = {
         _KEYS: len(others) if key_backup(reader, store.owner) else 0,
@@ -186,9 +188,10 @@ def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, o
 def copies_under_way(
     catalog: Catalog, stores: Iterable[DataStore], assessed: Iterable[StoreSafety] = ()
 ) -> tuple[Counter[str], Counter[str]]:
-    """(versions, plain bytes) that each member lacks and will get; it counts those not `assessed`. Not for event loops.
+    """(versions, plain bytes) that each member lacks and will get. Counts the DataStores that are not in `assessed`, so
+    it is not for event loops.
 
-    Nobody sends a version that is not live, or has no holder or no owner. Without the key this home cannot tell which
+    A version is not sent if it is not live, or has no holder or no owner. Without the key this home cannot tell which
     are live: it counts what it holds or lacks itself, and the owner withdraws the others (`withdraw_unnamed`).
     """
     versions, size_bytes, members = Counter[str](), Counter[str](), catalog.reader.active_members()

@@ -1,8 +1,8 @@
 """`/metrics` for Prometheus: the figures of the report, in base units.
 
 Labels name members, nodes, DataStores, methods and kinds of paths; never files. Every user of the machine can ask on
-loopback, so names are for those who bring the dashboard's token. Others get a word in place of each, always the same:
-rules that compare labels hold for them too.
+loopback, so only requests with the dashboard's token get the names. Others get a stable pseudonym for each, so that
+rules that compare labels still work.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ Rows = Iterable[tuple[Sequence[str], object]]  # the labels' values, and the val
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 # their values are no names
 PLAIN_LABELS = {"kind", "severity", "certificate", "state", "path", "copies", "method", "code", "le"}
-WORD_DIGITS = 10  # in place of a name: two of a thousand are the same in one of a million homes
+WORD_DIGITS = 10  # of a pseudonym: among a thousand names, two collide in one of a million homes
 HEALTH_STATES = ("HEALTH_OK", "HEALTH_WARN", "HEALTH_ERR")
 
 
 @dataclass(frozen=True)
 class _Scrape(Collector):
-    """The metrics of one answer, without those that other parts of the process register. `hide_with`: the key of the
-    words that stand for names; b"" shows the names."""
+    """The metrics of one response, without those that other parts of the process register. `hide_with`: the key for the
+    pseudonyms; b"" shows the names."""
 
     metrics: Iterable[Metric]
     hide_with: bytes
@@ -60,7 +60,7 @@ class _Scrape(Collector):
 
 
 def word_for(name: str, key: bytes) -> str:
-    """In place of a name. `key` is a secret, without which nobody finds out the name by trying likely ones."""
+    """The pseudonym of a name. The secret `key` prevents guessing the name by trying likely ones."""
     return hmac.digest(key, name.encode(errors="replace"), "sha256").hex()[:WORD_DIGITS]
 
 

@@ -19,8 +19,8 @@ from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2, feed_pb2
 
-START_SECONDS = 30.0  # that a coordinator may take until it answers
-POLL_SECONDS = 0.5  # how often it is looked for meanwhile
+START_SECONDS = 30.0  # how long a starting coordinator may take to answer
+POLL_SECONDS = 0.5
 
 
 @contextlib.asynccontextmanager
@@ -74,5 +74,5 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
 
 
 def new_commit(**change: Message) -> control_pb2.CommitRequest:
-    """A change with a fresh id, under the name of its field: sending it twice changes nothing the second time."""
+    """A commit request with a fresh operation id, which makes it idempotent. The keyword names the request's field."""
     return control_pb2.CommitRequest(id=feed_pb2.OperationId(random=new_operation_id()), **change)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""One file of the library onto this machine: into a hidden partial file, which takes its name when it is whole."""
+"""Downloads one file of the library into a hidden partial file, and renames that when it is complete."""
 
 from __future__ import annotations
 
@@ -54,14 +54,15 @@ async def fetch_file(
     is_resumable: bool = True,
     taken: Container[Path] = (),
 ) -> int:
-    """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left. `on_refused`
-    is called where the disk does not let this user set one of them. `keeps_copy`: a whole copy at `target`
-    stays, if every chunk of it is right. `taken`: other targets, which the partial file must not replace.
-    `is_resumable`: the partial file stays after a failure.
+    """Fetch a regular file with its mode, time and attributes. Returns how many bytes an earlier attempt had fetched.
 
-    It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
-    it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt,
-    Conflict (another process fetches it).
+    `on_refused` is called if the disk does not let this user set one of these. `keeps_copy`: keep a complete copy at
+    `target` if all its chunks verify. `taken`: other targets, which the partial file must not replace. `is_resumable`:
+    keep the partial file after a failure.
+
+    The file belongs to the user who fetches it, so it never gets set-user-ID and set-group-ID bits: they would let
+    others run it with that user's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable,
+    Corrupt, Conflict (another process fetches it).
     """
     content = tree.content(node)
     if isinstance(content, Inline):
@@ -77,7 +78,7 @@ async def fetch_file(
                 if not await finish_in_thread(lambda: _complete(copy.fileno(), node, {})):
                     on_refused()
                 return node.size_bytes
-    # named after the version: what is right in it already is not fetched again
+    # named after the version, so that a later attempt resumes after the chunks that verify
     (partial,) = _free_partial_names([target], f".part-{content.version_id.hex()[:12]}", taken)
     with writing_to(target), open_partial(partial) as descriptor, contextlib.ExitStack() as cleanup:
         _lock(descriptor, partial, target)
@@ -92,7 +93,7 @@ async def fetch_file(
             if not await finish_in_thread(lambda: _complete(descriptor, node, xattrs)):
                 on_refused()
         except OSError:
-            partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
+            partial.unlink()  # after a failed sync the page cache shows data that the disk lacks: no resuming
             raise
         except asyncio.CancelledError:
             if_supported(lambda: os.fchmod(descriptor, OWN_BITS))  # so that it can be continued
@@ -102,7 +103,8 @@ async def fetch_file(
 
 
 def _looks_fetched(target: Path, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
-    """Whether it is as an interrupted `get` leaves a finished file. Other names of it would get its mode too."""
+    """Whether `target` looks like a file that an earlier `get` completed. One with hard links does not count: setting
+    its mode would change the other names too."""
     with contextlib.suppress(OSError):
         status = target.lstat()
         return (
@@ -120,7 +122,7 @@ def looks_partial(path: Path) -> bool:
 
 
 def _partial_name(target: Path, ending: str) -> Path:
-    """The hidden name beside `target` under which it is made; one that would be too long is cut and distinguished."""
+    """The hidden temporary name beside `target`. A name that would be too long is shortened and gets a hash."""
     room = MAX_NAME_BYTES - len(os.fsencode(f".{ending}"))
     name = target.name
     if len(os.fsencode(name)) > room:
@@ -131,14 +133,14 @@ def _partial_name(target: Path, ending: str) -> Path:
 
 
 def _free_partial_names(targets: list[Path], ending: str, taken: Container[Path]) -> list[Path]:
-    """With one ending, which gets a number while one of them is `taken`."""
+    """Temporary names for the targets, all with the same ending. It is numbered until none of them is `taken`."""
     endings = (f"{ending}~{number}" if number else ending for number in itertools.count())
     choices = ([_partial_name(target, one) for target in targets] for one in endings)
     return next(names for names in choices if not any(name in taken for name in names))
 
 
 def check_apart(first: Path, other: Path, taken: Container[Path]) -> None:
-    """Raises: Misconfigured where two names of one folder are one to its file system, as on most USB disks; Full."""
+    """Check that the disk tells two names apart; most USB disks ignore case. Raises: Misconfigured, Full."""
     if first == other:
         return
     probe, twin = _free_partial_names([first, other], PARTIAL, taken)
@@ -154,7 +156,7 @@ def check_apart(first: Path, other: Path, taken: Container[Path]) -> None:
 
 @contextlib.contextmanager
 def writing_to(target: Path) -> Iterator[None]:
-    """Raises: Full or Misconfigured, for an OSError of the block."""
+    """Turn an OSError of the block into Full or Misconfigured."""
     try:
         yield
     except OSError as error:
@@ -172,8 +174,8 @@ def writing_to(target: Path) -> Iterator[None]:
 
 
 def if_supported(change: Callable[[], None]) -> bool:
-    """Whether the file system made a change. exFAT has no links, and lets only the user for whom it was mounted set
-    modes and times. Raises: OSError."""
+    """Make a change; False if the file system does not support it. exFAT has no links, and lets only the user for whom
+    it was mounted set modes and times. Raises: OSError."""
     try:
         change()
     except OSError as error:
@@ -193,7 +195,7 @@ def _write_inline(
 
 @contextlib.contextmanager
 def replacing(target: Path, taken: Container[Path] = ()) -> Iterator[Path]:
-    """A free name beside `target`; what the block makes there takes its place.
+    """Yield a temporary name beside `target`, and rename what the block creates there to `target`.
 
     Raises: Misconfigured, Full, Conflict (another process uses that name).
     """
@@ -222,7 +224,7 @@ def open_partial(partial: Path) -> Iterator[int]:
 
 
 def _lock(descriptor: int, partial: Path, target: Path) -> None:
-    """Raises: Conflict. A second `get` would cut the partial file, and leave a hole in what the first one completes."""
+    """Keep out a second `get`, which would truncate the file and leave a hole in the result. Raises: Conflict."""
     with contextlib.suppress(OSError):  # a file system without locks
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -232,7 +234,7 @@ def _lock(descriptor: int, partial: Path, target: Path) -> None:
 
 
 def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> bool:
-    """Give a whole file its attributes, and make both durable; whether it took them all. Raises: OSError."""
+    """Set a complete file's attributes and sync it. Returns whether all could be set. Raises: OSError."""
     has_xattrs = set_xattrs(descriptor, xattrs)
     mode = stat.S_IMODE(node.mode) & ~SET_ID_BITS
     has_time = if_supported(lambda: os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns)))
@@ -244,7 +246,7 @@ def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> boo
 
 
 def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> bool:
-    """Give an open file, or a folder, extended attributes; whether it took them all. It must still be writable."""
+    """Set extended attributes on an open file or a folder, still writable. Returns whether all could be set."""
     has_all = True
     for name, value in xattrs.items():
         try:

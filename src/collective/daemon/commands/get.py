@@ -126,7 +126,7 @@ async def get_path(
 
 
 class _Copy:
-    """One folder, or one file, on its way."""
+    """The state of one `get` of a folder or a file."""
 
     def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, home: Home, *, exact: bool) -> None:
         self._exact = exact
@@ -166,7 +166,7 @@ class _Copy:
             raise self._result.failures.errors[0][1]
 
     def _walk(self, top: Node, destination: Path) -> None:
-        """Make the folders and whatever has no content; note the files."""
+        """Create the folders, symbolic links and special files, and queue the regular files."""
         _make_folder(top, destination, top=True)
         waiting = [(top, destination)]
         while waiting:
@@ -197,7 +197,8 @@ class _Copy:
                     self._result.failures.add(inside, error)
 
     def _rename_other_type(self, node: Node, target: Path) -> None:
-        """Where a folder meets something else; a symbolic link is replaced anyway. Raises: Misconfigured, Full."""
+        """Rename `target` if only one of it and `node` is a folder. A symbolic link is replaced anyway. Raises:
+        Misconfigured, Full."""
         with writing_to(target):
             if not target.is_symlink() and target.exists() and target.is_dir() != node.is_directory:
                 if overlaps_home(self._home, target):
@@ -215,7 +216,7 @@ class _Copy:
                 self._result.left_out.add("left out, because it shows in another member's folder", os.fsdecode(shown))
 
     def _add(self, node: Node, target: Path) -> None:
-        """A file or its further name, to be fetched; everything else that is no folder is made at once. Raises:
+        """Queue a regular file or a hard link to one; create a symbolic link or special file at once. Raises:
         Misconfigured, Full, Conflict."""
         if stat.S_ISREG(node.mode):
             if node.link_count > 1 and self._first_names.setdefault(node.ino, target) != target:
@@ -258,7 +259,7 @@ class _Copy:
                 xattrs,
                 progress.of_file(),
                 lambda: self._note_refused(target),
-                keeps_copy=bool(self._folders),  # one file that is there was not interrupted
+                keeps_copy=bool(self._folders),  # only the `get` of a folder leaves complete files when interrupted
                 taken=self._taken,
             )
         except CollectiveError as error:
@@ -275,14 +276,14 @@ class _Copy:
         self._result.left_out.add(reason, target)
 
     def _attributes(self, node: Node, target: Path) -> Mapping[bytes, bytes]:
-        """The user's own; those of the system give rights, on the machine where they were given."""
+        """The extended attributes in `user.`. The others grant rights that are specific to one machine."""
         found = self._tree.xattrs(node.ino)
         if any(not name.startswith(b"user.") for name in found):
             self._result.left_out.add("copied without access lists and attributes of the system", target)
         return {name: value for name, value in found.items() if name.startswith(b"user.")}
 
     async def _link(self, node: Node, target: Path, progress: Progress) -> None:
-        """A further name of a file. It takes the place of a first name that could not be written."""
+        """Create a hard link. If the file's first name could not be written, fetch the file under this one."""
         if isinstance(self._errors.get(node.ino), Misconfigured):
             del self._errors[node.ino]
             self._first_names[node.ino] = target
@@ -306,7 +307,7 @@ class _Copy:
                 target.stat().st_mode & stat.S_ISVTX
                 or set(os.listdir(bytes(target))) - {name for name, _ in folder_entries(self._tree.list, folder.ino)}
             ):
-                return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
+                return  # a shared folder such as /tmp, or one that has other files too: keep its attributes
             has_xattrs = True
             with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed
                 xattrs = self._attributes(folder, target)
@@ -335,8 +336,8 @@ def _is_stream(destination: Path) -> bool:
 
 
 def _make_folder(folder: Node, target: Path, *, top: bool = False) -> None:
-    """Raises: Misconfigured. A link where the library has a folder gives way, or files would go where it leads; at the
-    top, the person named it."""
+    """Create a folder. A symbolic link in its place is removed, or files would go to the link's target; not at the
+    `top`, which the user named. Raises: Misconfigured."""
     with writing_to(target):
         if not top and target.is_symlink():
             target.unlink()
@@ -347,7 +348,7 @@ def _make_folder(folder: Node, target: Path, *, top: bool = False) -> None:
 
 
 def _make_hard_link(first: Path, target: Path, taken: set[Path]) -> bool:
-    """False where the disk has none, or a pool has the two folders on different disks. Raises: Misconfigured, Full."""
+    """False if the disk has no hard links, or the folders are on two disks of a pool. Raises: Misconfigured, Full."""
     try:
         with replacing(target, taken) as partial:
             os.link(first, partial)

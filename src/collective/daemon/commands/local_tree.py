@@ -1,6 +1,6 @@
-"""What lies in a folder of this machine, as `put` stores it: files, folders and links with their attributes.
+"""Lists a local folder for `put`: files, folders and links with their attributes.
 
-The folders in which the library itself lies are left out: the home with its keys, its disks, its mounts.
+The library's own folders are left out: the home with its keys, its storage disks, its mounts.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ ACL_USER, ACL_GROUP_OBJ, ACL_GROUP = 2, 4, 8  # tags of the entries for a named 
 
 @dataclass(frozen=True)
 class LocalFile:
-    """One name below what is put. `path` is where it goes; `same_file` the path of an earlier name of this file."""
+    """One name in the source tree. `path`: its destination in the library. `same_file`: for a hard link, the
+    destination of the file's first name."""
 
     source_text: str  # a Path takes several times as long to read from a spool
     path: bytes
@@ -73,8 +74,8 @@ class LocalFile:
 
 
 def identity(status: os.stat_result) -> tuple[int, ...]:
-    """What is equal for the names of one unchanged file. Inode numbers are used again, and repeat among the disks of a
-    pool or a server; the ctime changes when another name goes."""
+    """A key that is equal for the hard links of one unchanged file. The inode number alone is not enough: it is reused,
+    and repeats among the disks of a pool or a server. The ctime is left out: removing another link changes it."""
     return status.st_dev, status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns
 
 
@@ -85,8 +86,8 @@ def read_tree(
     failures: Failures,
     judge: Callable[[LocalFile], str] = lambda folder: "",
 ) -> Iterator[LocalFile]:
-    """What is to be stored, folders before what lies in them. A link that is named itself is followed. `judge` says why
-    a folder is left out with all that is in it, "" for one that is not.
+    """Walk the source, each folder before its contents. If `source` itself is a symbolic link, it is followed. `judge`
+    returns why a folder is to be skipped with its contents, else "".
 
     Raises: NotFound, Misconfigured, Refused (neither file nor folder).
     """
@@ -142,8 +143,9 @@ def _inside(
 
 
 def with_links_together(files: Sequence[LocalFile]) -> Iterator[LocalFile]:
-    """The order in which to store them. The names of a file follow each other: only a commit with all of them makes a
-    new version of it, and in a move only the last one frees its space. Such files come when all folders are there."""
+    """The order in which to store the files. Hard links of one file are adjacent: only a commit with all of them makes
+    a new version of it, and in a move only removing the last one frees its space. They come last, when all folders
+    exist."""
     links: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
     for file in files:
         if file.same_file:
@@ -156,7 +158,8 @@ def with_links_together(files: Sequence[LocalFile]) -> Iterator[LocalFile]:
 
 
 def _present_status(file: LocalFile) -> os.stat_result:
-    """A regular file may have been listed hours ago. A link in its place would be followed, and a pipe would block."""
+    """Stat a regular file again, since it may have been listed hours ago: a symbolic link in its place would be
+    followed, and a pipe would block."""
     try:
         status = os.stat(file.source_text, follow_symlinks=file.follows_link)
     except OSError as error:
@@ -173,11 +176,11 @@ def describe(
     *,
     exact: bool = False,
 ) -> control_pb2.PutFile:
-    """Everything but a regular file's content, and POSIX ACLs: `on_acl` is called if it has one. `exact`: stored
-    extended attributes that it is known to lack are to be removed. `on_unlisted` is called in place of a failure
-    when they cannot be listed.
+    """A file's metadata for the commit, without a regular file's content. POSIX ACLs are not stored: `on_acl` is called
+    if the file has one. `exact`: have stored extended attributes removed that the file lacks. `on_unlisted` is called
+    instead of raising when the attributes cannot be listed.
 
-    Raises: Misconfigured (it is gone, or may not be read), Conflict (something else than a file has taken its place).
+    Raises: Misconfigured (the file is gone, or may not be read), Conflict (it is no regular file any more).
     """
     status = _present_status(file) if file.has_content else file.status
     put = control_pb2.PutFile(
@@ -235,7 +238,7 @@ def flush_mapped_writes(file: Path) -> None:
 
 
 def own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
-    """The attributes that people and programs give; those of the system mean something on this machine alone."""
+    """The extended attributes in `user.`. The others mean something on this machine alone."""
     for name in _xattr_names(source) or ():
         if name.startswith("user."):
             yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
@@ -253,7 +256,7 @@ def _xattr_names(source: Path, on_error: Callable[[Path, OSError], None] | None 
 
 
 def read_small(file: Path) -> bytes:
-    """The content of a file that is small by its size. Raises: Misconfigured, Conflict (it is larger than it said)."""
+    """The content of a file that is stored inline. Raises: Misconfigured, Conflict (it has grown)."""
     try:
         with file.open("rb") as opened:
             content = opened.read(INLINE_LIMIT_BYTES + 1)
@@ -270,13 +273,13 @@ def library_devices(table: Path = MOUNT_TABLE) -> set[int]:
 
 
 def share_devices() -> set[int]:
-    """The device numbers of mounts whose files may lie anywhere, also in the library: all not known to be local."""
+    """The device numbers of all mounts that are not known to be local. Such a share may export the library itself."""
     mounts = read_mount_table(MOUNT_TABLE)
     return {one.device_number for one in mounts if not os.major(one.device_number) and one.kind not in LOCAL_KINDS}
 
 
 def with_views(devices: set[int]) -> set[int]:
-    """These, and the mergerfs and bindfs mounts of folders on them: what is removed there is removed here."""
+    """`devices`, plus the mergerfs and bindfs mounts of folders on them: both show the same files."""
     found = set(devices)
     for mount in read_mount_table(MOUNT_TABLE) if devices else ():
         folders = [mount.source] if mount.kind.startswith("fuse") else []
@@ -292,7 +295,7 @@ def with_views(devices: set[int]) -> set[int]:
 
 
 def part_of_a_home(folder: Path) -> str:
-    """What a folder is to whichever home of this machine, such as that of a second storage node; "" for all others."""
+    """Describes a folder that is a home or a node's storage, of any home on this machine; "" for other folders."""
     with suppress(OSError):
         if (folder / MARKER).exists():
             return "the storage of a node"

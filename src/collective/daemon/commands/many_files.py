@@ -23,9 +23,9 @@ Advance = Callable[[int, int], None]
 def portions(
     items: Iterable[Item], size_of: Callable[[Item], int], is_attached: Callable[[Item], bool] = lambda item: False
 ) -> Iterator[list[Item]]:
-    """The items in order, in lists of so many files and bytes that they can be under way together. Items
-    without bytes, such as a large file's hard links, go with the item before them. A list grows to twice
-    the usual number to keep an item that `is_attached` with the one before."""
+    """Split the items, in order, into batches of about `PORTION_FILES` items or `PORTION_BYTES`. Empty items, such as a
+    large file's hard links, stay with the item before them. A batch may grow to twice as many items to keep one that
+    `is_attached` with its predecessor."""
     portion: list[Item] = []
     size = 0
     for item in items:
@@ -67,7 +67,7 @@ class Progress:
 
 @dataclass
 class LeftOut:
-    """What could not be copied as it is, by reason; the first name of each stands for the others."""
+    """Files that were skipped or copied imperfectly: for each reason, the first name and a count."""
 
     _found: dict[str, tuple[str, int]] = field(default_factory=dict)
 

@@ -35,7 +35,7 @@ ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds t
 
 @dataclass(frozen=True)
 class PortionUpload:
-    """May send several files at once."""
+    """One upload ticket and its connection. Several files may be sent at once."""
 
     plan: UploadPlan
     client: NodeClient
@@ -57,8 +57,8 @@ class PortionUpload:
         return uploaded.sent_bytes
 
     def encrypt(self, file: LocalFile, put: control_pb2.PutFile) -> Mapping[bytes, memoryview] | None:
-        """Encrypt a small file and note in `put` what it is: its chunk by id, to be sent with others. None when it is
-        to be sent by itself. Blocks. Raises: as `send`."""
+        """Encrypt a small file, describe its content in `put`, and return its chunk by id for a batched upload. None if
+        the file needs `send`. Blocks. Raises: as `send`."""
         plan = _with_existing_format(self.plan, self.reader, file, self.owner) if put.expected_version_id else self.plan
         with _reading(file.source):
             encrypted = encrypt_small_file(file.source, plan)
@@ -111,7 +111,7 @@ async def nodes_have(
 async def _begin(
     control: CoordinatorCalls, side: ReadSide, files: Sequence[LocalFile], asked: control_pb2.BeginUploadRequest
 ) -> control_pb2.BeginUploadReply:
-    """The coordinator's answer. Where there is no room for all of it, what is stored already is counted first."""
+    """Ask the coordinator for an upload ticket. If space is short, ask again for only the bytes that the nodes lack."""
     try:
         return await control.call(asked, control_pb2.BeginUploadReply)
     except Full:
@@ -126,22 +126,23 @@ async def _begin(
 
 
 def growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
-    """How much larger a file is than what stands at its path."""
+    """How much larger a file is than the stored file at its path."""
     try:
         return file.size_bytes - reader.tree.resolve(file.path, owner or None).size_bytes
-    except CollectiveError:  # nothing does, or this home may not read it
+    except CollectiveError:  # there is none, or this home may not read it
         return file.size_bytes
 
 
 def _with_existing_format(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:
-    """How a file is to be encrypted. In another format than what stands at its path all of it would be stored, and
-    copied to other homes, once more. What is new in it has to be in one that every home reads."""
+    """The plan, with the chunk format of the stored version if the file is unchanged or that format is older. Another
+    format defeats deduplication: the whole file would be stored and replicated again. A changed file gets no newer
+    format than the plan's, which every home can read."""
     try:
         existing = reader.tree.find(file.path, owner or None)
         if existing is None or not existing.version_id:
             return plan
         pages = reader.layout(plan.store_id, existing.version_id).key_pages
-    except CollectiveError:  # this home may not read what stands there
+    except CollectiveError:  # this home may not read the stored file
         return plan
     if not pages or (page := reader.page(pages[0])) is None:
         return plan

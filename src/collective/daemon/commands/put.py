@@ -52,15 +52,15 @@ from collective.transfer.content.upload import SEND_AGAIN, TICKETS_TRIED
 from collective.transfer.nodes.chunk_lists import chunks_of_pages, known_chunks
 from collective.wire import control_pb2
 
-FILES_AT_ONCE = 8  # of large files, or of groups of small ones
-BATCH_FILES = 64  # small ones: while some are on their way, others are encrypted
-SHORT_WAIT_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
+FILES_AT_ONCE = 8  # large files, or batches of small ones
+BATCH_FILES = 64  # small files; one batch is encrypted while another is sent
+SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: there may be thousands more
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
-LEAST_SKIPPED_BYTES = MIB  # where smaller files find no room, the DataStore is full and the run ends
+LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
 
 
 class TooLarge(Full):
-    """There is no room for one file, but there may be for smaller ones."""
+    """One file does not fit, but smaller ones may."""
 
 
 ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused, TooLarge)
@@ -75,17 +75,17 @@ class PutOptions:
     skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
     exact: bool = False  # also store changes of type, split hard links and removed extended attributes
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
-    """Filled by the run, for all its sources: by DataStore, the growth in bytes that found no room, and why."""
+    """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
 
 
 @dataclass
 class PutResult:
-    """What a put did; `seconds` until acknowledged locally, `level_seconds` until the level asked for.
+    """What a put did. `seconds`: until it was acknowledged locally; `level_seconds`: until the requested level.
 
-    `asked` is the level waited for: the one given, else the DataStore's own. `staged` counts files that wait here,
-    `removed` the files and links that a move took away, `kept` those that it could not remove, `notes`
-    say why and what was kept under another name.
-    `failures` are files that could not be stored. `refused_by_members`: no other home will take any of it.
+    `asked`: the level waited for, the user's or else the DataStore's default. `staged`: files in the write queue.
+    `removed` and `kept`: the source files and links that a move deleted, and those that it did not. `notes`: for the
+    user, such as conflict names. `failures`: files that could not be stored. `refused_by_members`: no other home will
+    take any of it.
     """
 
     files: int = 0
@@ -96,7 +96,7 @@ class PutResult:
     seconds: float = 0.0
     level_seconds: float = 0.0
     asked: str = "local"
-    insists: bool = False  # the user named the level: waited for also while no friend's home answers
+    insists: bool = False  # the user named the level: wait for it even while no other home answers
     level: str = "local"
     holders: list[str] = field(default_factory=list)
     reason: str = ""
@@ -125,7 +125,7 @@ class PutResult:
             self.notes.append(f"ACLs are left out, such as that of {source}; users may have less access to the copies")
 
     def add(self, other: PutResult) -> None:
-        """Count what another source's put did too; the level is the lowest."""
+        """Add the result of another source. The lower level counts."""
         for name in ("files", "links", "bytes", "sent_bytes", "seconds", "level_seconds", "staged", "removed", "kept"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         if self.level != "local":
@@ -138,7 +138,7 @@ class PutResult:
 
 @dataclass(frozen=True)
 class _UploadedFile:
-    """A file whose content is where the commit says it is; `sent_bytes` of it were not there before."""
+    """A file that is ready to be committed. `sent_bytes`: how much of its content was not stored before."""
 
     file: LocalFile
     put: control_pb2.PutFile
@@ -216,10 +216,10 @@ async def put_path(
 def _by_datastore(
     side: ReadSide, files: Spool[LocalFile], owner: str
 ) -> tuple[list[tuple[DataStore, Spool[LocalFile]]], list[LocalFile]]:
-    """The files by the DataStore that they go to: others may lie below the one that was named. Raises: NotFound.
+    """Group the files by DataStore, since others may be nested in the one that was named. Raises: NotFound.
 
-    The second list has the folders that are DataStores, or lead to some: they exist already and keep what they have.
-    A file with names in several DataStores is stored in each.
+    The second list has the folders that are DataStores or lead to one: they exist already and keep their attributes. A
+    file with hard links in several DataStores is stored in each.
     """
     found: dict[bytes, tuple[DataStore, Spool[LocalFile]]] = {}
     existing = []
@@ -247,7 +247,8 @@ def _by_datastore(
 
 
 def _is_virtual_parent(side: ReadSide, store: DataStore, folder: LocalFile, owner: str) -> bool:
-    """Whether it shows in another member's DataStore only as the way to a nested one: only the owner may create it."""
+    """Whether the folder shows in another member's DataStore only as the path to a nested one. Only the owner may
+    create it."""
     if store.owner == side.reader.own_domain or not store.readable:
         return False
     there = side.reader.tree.find(folder.path, owner or None)
@@ -256,7 +257,7 @@ def _is_virtual_parent(side: ReadSide, store: DataStore, folder: LocalFile, owne
 
 @dataclass
 class _Put:
-    """The files of one DataStore on their way."""
+    """The state of a put into one DataStore."""
 
     control: CoordinatorCalls
     side: ReadSide
@@ -270,13 +271,14 @@ class _Put:
     _upload_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
     _stored: list[_CommittedBatch] = field(default_factory=list)
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
-    _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
+    _linked: set[bytes] = field(default_factory=set)  # the paths of files that get hard links
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
-    _split: set[bytes] = field(default_factory=set)  # paths whose stored file is also that of another source file
+    _split: set[bytes] = field(default_factory=set)  # paths whose stored hard link is to be broken
 
     async def prepare_exact(self, files: Iterable[LocalFile]) -> None:
-        """Find the hard links to split. Where a folder meets something else, give the stored one a conflict name: in
-        the trash, the only copy of a folder that became a link to another disk would expire."""
+        """Find the hard links to split. Where only one of source and stored entry is a folder, give the stored one a
+        conflict name instead of removing it: in the trash, the only copy of a folder that became a link to another disk
+        would expire."""
         reader, seen = self.side.reader, set[int]()
         for file in files:
             try:
@@ -302,7 +304,7 @@ class _Put:
         self.result.notes.append(f"{RENAMED_ASIDE}: {aside.decode(errors='replace')}")
 
     async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
-        """Store them, portion after portion; one is committed while the next is encrypted."""
+        """Store the files, portion by portion. One portion is committed while the next is uploaded."""
         self._linked = {file.same_file for file in files}
         if self.removal is not None:
             self.removal.expect(files)
@@ -319,7 +321,7 @@ class _Put:
             for portion in portions(ordered, lambda file: file.size_bytes, lambda file: bool(file.same_file)):
                 has_large = any(file.size_bytes >= LEAST_SKIPPED_BYTES for file in portion)
                 if committing is not None and self.removal is not None:
-                    await committing  # no more than one portion lies twice on this disk
+                    await committing  # a move needs extra space for one portion at most
                 elif committing is not None and has_quota and has_large:
                     await committing  # so that the quota refuses a file before its upload, not at its commit
                 ready = await self._upload(portion)
@@ -328,7 +330,7 @@ class _Put:
                 committing = group.create_task(self._commit(ready))
         failed = {name for name, _ in self.result.failures.errors}
         folders = (file for file in files if file.is_folder and str(file.source) not in failed)
-        for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
+        for portion in portions(folders, lambda file: 0):  # again: creating their contents has changed their times
             await self._commit(await self._upload(portion))
         return self._stored
 
@@ -371,8 +373,8 @@ class _Put:
         return found
 
     async def _upload_what_fits(self, portion: list[LocalFile]) -> _Outcomes:
-        """Leave out the largest files until the rest has room. Later ones of that size are not tried: on full disks,
-        each would be read to its end to be refused. Raises: Full."""
+        """Skip the largest files until the rest fits. Later files of that size are not tried: on full disks, each would
+        be read to its end only to be refused. Raises: Full."""
         skipped: _Outcomes = {file.path: error for file in portion if (error := self._too_large(file))}
         while True:
             portion = [file for file in portion if file.path not in skipped]
@@ -383,7 +385,8 @@ class _Put:
                 skipped[largest.path] = self._refuse(largest, full)
 
     def _refuse(self, file: LocalFile, error: Full) -> Full:
-        """Make a file `_too_large`, and return why. Raises: `error` if it grows only a little."""
+        """Remember that files of this size do not fit, and return this file's error. Raises: `error` if the file needs
+        less than `LEAST_SKIPPED_BYTES`."""
         if (needed_bytes := growth_bytes(self.side.reader, file, self.owner)) < LEAST_SKIPPED_BYTES:
             raise error
         self.options.refused[self.store.feed_id] = needed_bytes, error.bare()
@@ -396,7 +399,7 @@ class _Put:
         return None
 
     async def _upload_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
-        """What became of each file. Refused: the node does not take the ticket any more."""
+        """The outcome of each file. Refused means that the node does not accept the ticket any more."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
         small = [file for file in portion if file.size_bytes <= SMALL_BYTES]
         opening = open_upload(self.control, self.side, large, self.owner) if large else nullcontext()
@@ -407,14 +410,14 @@ class _Put:
         return {path: outcome for task in tasks for path, outcome in task.result().items()}
 
     async def _upload_batch(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> _Outcomes:
-        """As `_upload_one` for each, with one thread and one way to the node for all."""
+        """Encrypt small files on one thread and send their chunks together. Falls back to `_upload_one`."""
         async with self._upload_slots:
             made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
             chunks = {id_: encrypted for _, chunk in filter(None, made) for id_, encrypted in chunk.items()}
             try:
                 sent = await upload.client.send_many(chunks) if upload is not None and chunks else set()
             except ABOUT_ONE_FILE:
-                made, sent = [None] * len(files), set()  # which of them it is about shows when each goes by itself
+                made, sent = [None] * len(files), set()  # retry them one by one, to find the file at fault
         found: _Outcomes = {}
         for file, one in zip(files, made, strict=True):
             if one is None:
@@ -431,8 +434,8 @@ class _Put:
     def _encrypt_small(
         self, file: LocalFile, upload: PortionUpload | None
     ) -> tuple[control_pb2.PutFile, Mapping[bytes, memoryview]] | None:
-        """A small file as the commit needs it, and its encrypted chunk by id, if it has one. None when it is to go by
-        itself, which also tells what is wrong with it."""
+        """A small file's description, and its encrypted chunk by id unless it is inline. None if the file needs
+        `_upload_one`, which also reports errors."""
         try:
             put = self._describe(file)
             chunk: Mapping[bytes, memoryview] | None = {}
@@ -460,7 +463,7 @@ class _Put:
         return {file.path: _UploadedFile(file, put, sent)}
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
-        """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
+        """The file's metadata and inline content, with the stored inode and version as the commit's preconditions."""
         on_unlisted = None if self.options.move or self.options.exact else self.result.note_unlisted
         put = describe(file, self.result.note_acl, on_unlisted, exact=self.options.exact)
         put.breaks_link = file.path in self._split
@@ -489,8 +492,8 @@ class _Put:
         return self.side.fetcher.clock.wall() - put.mtime_nanoseconds / 1e9 < DIRTY_SECONDS
 
     def _keep_version(self, put: control_pb2.PutFile) -> None:
-        """When the version that stands there has these very chunks, and this home holds it, it stays: another would be
-        copied to every holder again."""
+        """Reuse the stored version if it has the same chunks and this home holds it: a new version would be replicated
+        to every holder again."""
         if node := self._held_file(put):
             layout = self.side.reader.layout(self.store.feed_id, put.expected_version_id)
             if (layout.size_bytes, layout.pages) == (put.layout.size_bytes, put.layout.pages):
@@ -515,9 +518,10 @@ class _Put:
     # ------------------------------------------------------------ commits
 
     async def _commit(self, ready: list[_UploadedFile], *, is_sent_again: bool = False) -> None:
-        """All in one, or where something does not fit, one by one; what the nodes lack by now is sent again, once."""
+        """Commit the files together; if that is refused, one by one. Chunks that the nodes have lost meanwhile are sent
+        again, once."""
         for one in ready:
-            if one.file.same_file in self._errors:  # it would become a name of an older file that stands there
+            if one.file.same_file in self._errors:  # it would be linked to the older file at that path
                 self._fail(one.file, self._errors[one.file.same_file])
         ready = [one for one in ready if one.file.same_file not in self._errors]
         if not ready:
@@ -578,8 +582,8 @@ class _Put:
             removal.keep(files, "a storage node has failed meanwhile; put it again")
 
     async def _is_on_nodes(self, ready: list[_UploadedFile]) -> bool:
-        """Whether nodes that answer have all chunks now. A commit may wait long after its own check, and checks nothing
-        of a version that stays."""
+        """Whether all chunks are on nodes that answer now. The commit's own check is not enough: it may be long ago,
+        and skips reused versions."""
         if any(one.file.same_file in self._unsafe for one in ready):
             return False
         chunks = chunks_of_pages(page for one in ready for page in one.put.pages)
@@ -607,8 +611,8 @@ class _Put:
 async def _await_level(
     control: CoordinatorCalls, stored: list[_CommittedBatch], timeout_seconds: float, result: PutResult
 ) -> None:
-    """Wait for the entry, which has names and small contents, then for each version in turn: that may be of an earlier
-    entry. The result carries the lowest level reached."""
+    """Wait until the entry, which has names and inline contents, reaches the level; then each version, since a reused
+    one belongs to an earlier entry. `result` gets the lowest level reached."""
     if result.asked != "two":
         return
     result.level = "two"

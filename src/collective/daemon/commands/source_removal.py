@@ -1,10 +1,10 @@
-"""`put --move`: deletes the files of this machine once the library has them.
+"""`put --move`: deletes the source files once the library has them.
 
-committed -> stored at the level that was asked for -> still the file that was read -> deleted
+committed -> stored at the requested level -> unchanged since it was read -> deleted
 
-After a kill at any moment each file is in one of both places, or in both; the same command continues. A file that was
-changed, or that a program has open for writing, stays. So does what may be the library's own, seen through a share.
-The first name of a file with hard links goes last: the next run needs it to link the others to.
+After a kill at any moment each file is in at least one of the two places, and the same command resumes. A file that was
+changed, or that a program has open for writing, is kept. So is one that may be the library's own, seen through a share.
+The first name of a file with hard links is deleted last: the next run needs it to link the others to.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from collective.daemon.commands.local_tree import (
 )
 from collective.daemon.commands.many_files import LeftOut
 
-PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two
+PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two seconds
 
 
 class SourceRemoval:
@@ -45,7 +45,7 @@ class SourceRemoval:
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
         self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
-        self._first_names: dict[bytes, LocalFile] = {}  # stored, and waiting for those
+        self._first_names: dict[bytes, LocalFile] = {}  # stored; deleted after their last hard link
         self.removed = 0
         self.kept = 0
 
@@ -88,15 +88,15 @@ class SourceRemoval:
                         self._remove_and_count(self._first_names.pop(file.same_file))
 
     def keep(self, files: Sequence[LocalFile], reason: str) -> None:
-        """They are not safe enough yet."""
+        """Count files as kept, for this reason."""
         for file in files:
             if not file.is_folder:
                 self._left_out.add(f"left where it was, because {reason}", file.source)
                 self.kept += 1
 
     def remove_folders(self, given: Iterable[LocalFile] = ()) -> None:
-        """Those that the library has and that are empty here, the innermost first. It has the `given` ones too.
-        Call it once, after all files."""
+        """Remove the stored folders that are empty here, the innermost first. `given`: further folders that the library
+        has. Call it once, after all files."""
         self.keep(list(self._first_names.values()), "a hard link to it was not moved")
         self.remove(given)
         for folder in sorted(self._folders, key=lambda one: len(one.parts), reverse=True):
@@ -128,7 +128,7 @@ class SourceRemoval:
             self.removed += 1
 
     def _remove(self, file: LocalFile) -> str:
-        """ "" or why it stays."""
+        """Delete the file, or return why it is kept."""
         if file.status.st_dev in self._libraries:
             return "it lies in the library itself"
         if file.source in self._spared:
@@ -146,8 +146,8 @@ class SourceRemoval:
 
 
 def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[bytes], bool]) -> set[Path]:
-    """The local folders that are no view of the library: a folder that this makes in each does not appear at the given
-    path of the library. Blocks for up to PROBE_SECONDS."""
+    """The local folders that are no view of the library: a probe folder created in each does not appear at the given
+    library path. Blocks for up to PROBE_SECONDS."""
     name, probed = f".collective-probe-{secrets.token_hex(4)}", {}
     try:
         for folder, path in folders.items():
@@ -167,9 +167,10 @@ def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[
 
 @contextmanager
 def _read_lease(file: LocalFile) -> Iterator[bool]:
-    """While this holds no program opens the file for writing, where its file system can promise that. False: one has.
+    """Hold a read lease, which keeps writers from opening the file, if its file system has leases. Yields False if a
+    program has the file open for writing.
 
-    Source: fcntl(2), F_SETLEASE; the end of a lease is announced by SIGURG, which does nothing.
+    Source: fcntl(2), F_SETLEASE. A lease break is signalled by SIGURG, which is ignored by default.
     """
     if not stat.S_ISREG(file.status.st_mode):
         yield True
@@ -189,8 +190,8 @@ def _read_lease(file: LocalFile) -> Iterator[bool]:
 
 
 def check_may_move(source: Path, home: Path) -> None:
-    """Raises: Refused for this home's own folder, for what belongs to another home, for the library itself, and for a
-    link: mv would take it and leave what it leads to, `put` stores what it leads to."""
+    """Raises: Refused for this home's folder, for another home's, for the library itself, and for a symbolic link: mv
+    would move the link and leave its target, whereas `put` stores the target."""
     whole, own = Path(os.path.realpath(source)), home.resolve()
     if os.path.islink(source):
         raise Refused(f"{source} is a link, and is not moved", f"to move what it leads to, name {quote(str(whole))}")

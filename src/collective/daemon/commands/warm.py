@@ -23,7 +23,7 @@ from collective.transfer.api.listing import walk
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.version_stream import write_version
 
-KEPT_PART = 4  # all but one part in so many of the cache may be filled: mounts keep the beginnings of other films there
+KEPT_PART = 4  # `warm` leaves 1/KEPT_PART of the cache to mounts, for the beginnings of other films
 
 
 @dataclass

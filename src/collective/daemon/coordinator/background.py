@@ -1,4 +1,4 @@
-"""Work that the coordinator does in rounds, for ever. One that fails is reported and made again; it ends nothing."""
+"""The coordinator's background loops. A round that fails is logged, and the loop goes on."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
 
 IDLE_SECONDS = 0.25  # rounds are made this often, and when something changed …
-REST_SECONDS = 0.1  # … with so much between two: a stream of changes is looked at in portions
+REST_SECONDS = 0.1  # … but at least this far apart, so that a stream of changes is handled in batches
 
 Round = Callable[[float], Awaitable[object]]
 """Gets monotonic seconds."""

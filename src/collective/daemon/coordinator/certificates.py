@@ -36,8 +36,8 @@ from collective.transfer.peers.nat_traversal import is_indirect
 from collective.wire import admission_pb2, feed_pb2
 
 ASK_ROUNDS = 5  # members that are away are asked at once and every so many minutes: a clock may be wrong
-FIRST_CHECK_SECONDS = 16.0  # who can be connected is by then
-KEY_SECONDS = 365 * 86400.0  # left of the root, when a key that was put away has to come back
+FIRST_CHECK_SECONDS = 16.0  # reachable members are connected by then
+KEY_SECONDS = 365 * 86400.0  # this long before the root expires, ask for a root key that is kept offline
 
 
 @dataclass
@@ -48,7 +48,7 @@ class Certificates:
     catalog: Catalog
     credentials: Credentials
     trust: TrustStore
-    ahead_seconds: dict[str, float] = field(default_factory=dict)  # this clock before a member's, where they differ
+    ahead_seconds: dict[str, float] = field(default_factory=dict)  # by member: how far this clock is ahead, if skewed
     _reported: set[str] = field(default_factory=set)
     _seen: RootFeed = field(default_factory=RootFeed)
 
@@ -88,8 +88,8 @@ class Certificates:
         return False
 
     def findings(self) -> Iterable[Finding]:
-        """A root key that was put away, when it is needed. A clock that differs from other homes': certificates seem to
-        have ended then, or not to have begun."""
+        """Warnings: the offline root key is needed for a renewal; this clock differs from other homes', so that
+        certificates seem expired or not yet valid."""
         left_seconds = self.credentials.ends()["root-ca"] - self.catalog.clock.wall()
         signs = self.catalog.reader.root_state().signer == self.catalog.own_domain
         if signs and left_seconds < KEY_SECONDS and not self.catalog.writer.writes("root", ""):
@@ -122,7 +122,7 @@ class Certificates:
         self._note(take_authorities(self.directory, reader.root_state().certificate, member_ca))
 
     def _publish(self, root: RootAuthority, now: float) -> None:
-        """Say in the root feed what the root signed again."""
+        """Publish the renewed root and member CA certificates in the root feed."""
         own_domain, operations = self.catalog.own_domain, list[feed_pb2.SuccessorRoot | feed_pb2.AdmitMember]()
         der = root.certificate.public_bytes(Encoding.DER)
         first = self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)

@@ -68,7 +68,7 @@ class ConfigChanges:
             )
 
     def _unknown_machines(self) -> Iterator[str]:
-        """Names that are mistyped would be found out by an alert at night."""
+        """Names in `alerts.not_always_on` that match no member or node: a typo would cause an alert at night."""
         own = FederatedAddress("coord", self.catalog.own_domain)
         known = set()
         for member in self.catalog.reader.members():

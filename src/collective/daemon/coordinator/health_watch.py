@@ -61,8 +61,8 @@ class AlertService:
                 self.states.setdefault(name, state)
 
     async def look(self, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
-        """Take the findings of now, so long after the last look, and send what is due. Whether a message was
-        accepted."""
+        """Take the current findings, `elapsed_seconds` after the last ones, and send the alerts that are due. Returns
+        whether a message was accepted."""
         return any(await asyncio.gather(*(self._send_alerts(one, findings, elapsed_seconds) for one in self.senders)))
 
     async def _send_alerts(self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
@@ -95,7 +95,8 @@ class AlertService:
         return True
 
     async def _send(self, sender: AlertSender, due: DueAlerts) -> str:
-        """A socket's timeout begins anew with each byte. Raises: as `sender.send`; Unreachable when it is overdue."""
+        """Send with an overall deadline, since a socket's timeout restarts with each byte. Raises: as `sender.send`;
+        Unreachable after the deadline."""
         send = partial(sender.send, write_alert(self.home, due))
         try:
             with contextlib.closing(DiskThreads(1)) as thread:
@@ -116,7 +117,7 @@ class AlertService:
 
 @dataclass(frozen=True)
 class HealthWatch:
-    """`report` gives one without asking other homes."""
+    """The periodic health check. `report` makes a status report without asking other homes."""
 
     report: Callable[[], Awaitable[Mapping[str, Any]]]
     history: HealthHistory
@@ -126,7 +127,7 @@ class HealthWatch:
     observer: Observer
 
     async def run(self) -> None:
-        """Look until cancelled, then store what was seen. A look that fails, or a full disk, does not end it."""
+        """Check until cancelled, then save the history. Neither a failed check nor a full disk ends it."""
         try:
             await self._watch()
         finally:
@@ -153,7 +154,7 @@ class HealthWatch:
                     self.save(self.history)
 
     async def note(self, report: Mapping[str, Any], elapsed_seconds: float) -> bool:
-        """Record one look, so long after the last one; whether an alert was sent."""
+        """Record one report, `elapsed_seconds` after the last one. Returns whether an alert was sent."""
         stores = {
             store["id"]: store["available"] and not store["unreadable_at_most"]
             for store in report["datastores"]

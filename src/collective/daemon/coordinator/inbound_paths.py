@@ -28,12 +28,12 @@ SAVE_REST_SECONDS = 1.0  # between two looks at it: the catalogue may change doz
 
 
 class InboundPaths:
-    """`places`: the members that are there now, each with the place where it answered, "" when it called."""
+    """`places`: the connected members, each with the address at which it answered; "" if it dialled this home."""
 
     def __init__(self, context: HomeContext, places: Callable[[], Mapping[str, str]]) -> None:
         self.context, self.places = context, places
         self._own = list(context.endpoints)  # without what the router opened
-        # the same at each start, so that the router takes a renewal for one; no other host can withdraw the ports
+        # the same at each start, so that the router recognises renewals; secret, so that no other host can withdraw
         nonce = hashlib.blake2b(
             key=context.home_keys.chunk_secret[:64], digest_size=NONCE_BYTES, person=b"router ports"
         ).digest()
@@ -104,6 +104,6 @@ class InboundPaths:
             self._publish()
 
     def _publish(self) -> None:
-        """In the one list that all services share which send it to others."""
+        """Update `context.endpoints` in place: all services that advertise endpoints share that list."""
         self.context.endpoints[:] = [*self._own, *(end for end in self.router.endpoints() if end not in self._own)]
         self.context.catalog.notifier.notify()

@@ -37,7 +37,7 @@ from collective.wire import feed_pb2, lane_pb2
 SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change …
 SETTINGS_COST_FACTOR, SETTINGS_MOST_SECONDS = 1000, 30.0  # … or so many times its CPU time, with many DataStores
 NODE_STATUS_SECONDS = 10.0
-NOTIFY_SECONDS = 1.0  # how often others hear of entries that are being opened
+NOTIFY_SECONDS = 1.0  # how often waiters are notified while a backlog of entries is decrypted
 NO_SPACE_SECONDS = 60.0  # a node that is started anew is away for a moment
 SILENT_SECONDS = 5.0  # the member record marks a node at its second missed request, so a restart costs no entry
 LEAST_FREE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
@@ -57,7 +57,7 @@ class Maintenance:
         self._settings_pause = Backoff(SETTINGS_SECONDS)
         self._stated_at: dict[bytes, float] = {}  # by DataStore
         self._no_space_since: float | None = None  # since when no node takes chunks
-        self._less_space_since: float | None = None  # since when there is less room than the member record states
+        self._less_space_since: float | None = None  # since when less is free than the member record states
         self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
         self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
         self._is_recovering = bool(context.home.lost_machine_keys())  # from `recover` until this home may sign
@@ -110,7 +110,7 @@ class Maintenance:
 
         def step() -> bool | None:
             if next(steps, False) is None:
-                return None  # a slice was opened; together with the rest, so that an idle home has one thread to wake
+                return None  # a slice was decrypted; one call does both, so that an idle home wakes the thread once
             self._check_replaced()
             changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
             now = self._now()
@@ -149,8 +149,8 @@ class Maintenance:
     async def _update_member_record(self) -> None:
         """State in the member feed which machines this home has and where it can be reached, when that changed.
 
-        While no node has had room for a minute, since their disks are missing or full, others may use nothing: new
-        copies then go elsewhere.
+        When no node has had free space for a minute, because the disks are missing or full, the pledge is stated as 0:
+        new copies then go elsewhere.
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
@@ -197,7 +197,7 @@ class Maintenance:
         return absent & {name for name, seconds in absent_seconds(writer).items() if seconds >= FORGET_NODES_SECONDS}
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
-        """Say which nodes give no chunks: other homes learn from nothing else that their copies cannot be read."""
+        """Mark the nodes that serve no chunks. Only this tells other homes that the copies there cannot be read."""
         now, readable = self._now(), {str(node.address) for node in self._nodes.all() if not node.is_silent_to_others}
         stated = {node.address for node in published.nodes if node.silent}
         self._silent_since = {
@@ -208,8 +208,8 @@ class Maintenance:
             node.silent = since is not None and (node.address in stated or now - since >= SILENT_SECONDS)
 
     def _free_bytes(self, record: feed_pb2.Card, pledge_bytes: int) -> int | None:
-        """What the next member record is to say of the room for others; None: that is not known yet. Nodes that are
-        started anew are away for a moment: less room than stated is said when it lasts."""
+        """The free space for other members that the next member record states; None while it is unknown. A decrease is
+        published only after `NO_SPACE_SECONDS`, since a restarting node is away for a moment."""
         stated = record.free_bytes if record.HasField("free_bytes") else None
         room, _ = nodes_room(self._nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
@@ -269,12 +269,12 @@ def _key_changes(reader: Reader, home: Home) -> Iterator[feed_pb2.Revocation | f
 
 
 def _takes_chunks(status: lane_pb2.NodeStatusReply) -> bool:
-    """Whether a node has room for copies: for two chunks, or half of it where it is smaller than that."""
+    """Whether a node has free space for two chunks; a very small node, for half its capacity."""
     return status.free_bytes >= max(1, min(LEAST_FREE_BYTES, status.capacity_bytes // 2))
 
 
 def datastores_to_make(reader: Reader, configured: Iterable[DataStoreConfig]) -> list[DataStoreConfig]:
-    """Those of this home that never existed, also not under a name that they were given later."""
+    """The configured DataStores of this home that do not exist, not even renamed."""
     stores = reader.own_datastores()
     existing = {store.path for store in stores} | {store.metadata.get(MADE_AT, "").encode() for store in stores}
     return [

@@ -31,7 +31,7 @@ from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 PING_SECONDS = 5.0  # for a home that may be lost
-ADMIT_TIMEOUT_SECONDS = 8.0  # for the root holder; a guest waits no longer on one connection
+ADMIT_TIMEOUT_SECONDS = 8.0  # for the home with the root key; a joining home waits no longer on one connection
 COLLECT_SECONDS = 30.0  # for what others have of the root feed, before this home goes on with it
 OTHERS_ENDPOINTS = 2  # in an invite, which is pasted as one line
 
@@ -118,7 +118,7 @@ class Membership:
         return await self._context.coordinators.call(domain, ADMIT, request, ADMIT_TIMEOUT_SECONDS)
 
     async def _answers(self, domain: str) -> bool:
-        """Raises: its refusal, which is an answer too."""
+        """Whether the member answers a ping. Raises: its refusal, which is an answer too."""
         try:
             await self._context.coordinators.call(domain, PING, control_pb2.PingRequest(), PING_SECONDS)
         except (Unreachable, NotFound):

@@ -77,7 +77,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
         )
         try:
             await context.ask_separate_nodes()
-            parts.writing.leases.look()  # before anybody can ask for one
+            parts.writing.leases.look()  # find orphaned journals before a mount can ask for a lease
             data_host, data_port = parse_host_port(settings.lane)
             await grpc_server.start()
             with ports_named_by("--listen"):  # either port answers both
@@ -140,7 +140,7 @@ async def _serve(
             start(),  # a task, so that the wait for the node delays no stop
         )
         await stop.wait()
-        await leases.close()  # mounts hand in what they have while the node still runs
+        await leases.close()  # mounts flush their changes while the node still runs
         exit_within(STOP_SECONDS, context.observer, context.home.path / "lock")
         for task in tasks:
             task.cancel()

@@ -45,9 +45,9 @@ from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.transfer.writes.reservation_service import ReservationService, reservation_handlers
 from collective.transfer.writes.upload_service import UploadService
 
-REST_SECONDS = 0.25  # between two looks
-SPACE_SECONDS = 3.0  # how old the free space may be that a mount with something to store receives
-IDLE_SECONDS = 1.0  # how often stocks of numbers, and who was met again, are looked at when nothing changes
+REST_SECONDS = 0.25  # between two rounds
+SPACE_SECONDS = 3.0  # maximum age of the free-space figure for a mount that has data to store
+IDLE_SECONDS = 1.0  # between two rounds of the write queue and the inode number stock when nothing changes
 
 
 def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: LocalDiscovery) -> GossipDriver:
@@ -188,9 +188,9 @@ def _journal_disk(mounts: Path) -> JournalDisk:
 
 
 def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServices:
-    """`life` is another one of a member's at each of its starts, 0 while it cannot be reached.
+    """Build the services that take changes. `life` gives a member's incarnation number, 0 while it is unreachable.
 
-    The file `leases-out` is in the home while leases may be out; it outlives a crash of this process.
+    The file `leases-out` exists while mounts may hold leases, so that the next start knows that after a crash.
     """
     leases_out = context.home.path / "leases-out"
 

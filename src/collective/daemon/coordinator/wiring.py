@@ -222,8 +222,8 @@ class CoordinatorServices:
         return guarded(answered, COORDINATOR_DATA, self.context.own.member_domain)
 
     def maintenance(self) -> Maintenance:
-        """The periodic upkeep. It places copies again that lie at homes which were silent for as long as the
-        configuration says, or which lack much of what they state."""
+        """The periodic upkeep. It re-replicates the copies at homes that were silent for `rereplicate_after`, or that
+        lack much of what they claim to hold."""
         context, storage = self.context, self.storage
         after_seconds = context.config.coordinator.rereplicate_after
         placement = Rebalancer(

@@ -40,7 +40,7 @@ def brings_token(request: web.Request, token: str) -> bool:
 
 
 def _same(brought: str, right: str) -> bool:
-    """Compared in a time that does not tell how much of it is right."""
+    """Compare in constant time."""
     return hmac.compare_digest(brought.encode(errors="replace"), right.encode())
 
 

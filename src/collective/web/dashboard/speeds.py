@@ -1,4 +1,4 @@
-"""How fast copies travel, computed from how much had arrived at each look."""
+"""The transfer rates of copies, computed from samples of how much has arrived."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LEAST_SECONDS = 4.0  # before that a speed is a guess
 
 
 class Speeds:
-    """Remembers the last ten minutes of looks; nothing is remembered while no page is open."""
+    """Keeps the samples of the last ten minutes. None are taken while no page is open."""
 
     def __init__(self) -> None:
         self._seen: dict[str, deque[tuple[float, int]]] = {}

@@ -24,7 +24,8 @@ TONES = {"error": "bad", "warning": "warn"}
 
 
 def plain(text: object, most: int = SHOWN_CHARACTERS) -> str:
-    """Text that others wrote, on one line: what would turn the direction of writing or is unseen stands as its code."""
+    """Untrusted text on one line, shortened to about `most` characters. Invisible and bidirectional control characters
+    are escaped."""
     whole = str(text)
     if len(whole) > most:
         whole = f"{whole[: most * 2 // 3]} … {whole[-most // 3 :]}"
