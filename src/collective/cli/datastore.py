@@ -204,14 +204,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     owner = own_domain(home)
     if reason := flush_mounts(home, plain, owner, awaits_uploads=recursive and not dry_run):
         note(f"a mount has not sent its changes of {path}: {reason}")
+    info = _own_datastore(home, plain, owner)  # before anything is removed
     shown = shown_name(plain)
-    try:
-        info = _datastore_at(home, plain, owner)  # before anything is removed
-    except NotFound:
-        raise Refused(
-            f"{shown} is a DataStore of {_datastore_at(home, plain).owner}, who alone can delete it",
-            f"to remove the files in it: collective rm -r {quote(shown)}/NAME",
-        ) from None
     listed = control_pb2.ListFilesReply()
     stream(home, control_pb2.ListFilesRequest(path=plain, owner=owner), control_pb2.ListFilesReply, listed.MergeFrom)
     inside = [file for file in listed.files if file.store_id == info.feed_id]
@@ -286,3 +280,14 @@ def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
 
 def _datastore_at(home: HomeFolder, path: bytes, owner: str = "") -> control_pb2.DataStoreInfo:
     return call(home, control_pb2.ShowDataStoreRequest(path=path, owner=owner), control_pb2.DataStoreReply).datastore
+
+
+def _own_datastore(home: HomeFolder, path: bytes, domain: str) -> control_pb2.DataStoreInfo:
+    """This member's DataStore at a path. Raises: NotFound, Refused (another member's)."""
+    try:
+        return _datastore_at(home, path, domain)
+    except NotFound:
+        raise Refused(
+            f"{shown_name(path)} is a DataStore of {_datastore_at(home, path).owner}, who alone can delete it",
+            f"to remove the files in it: collective rm -r {quote(shown_name(path))}/NAME",
+        ) from None

@@ -6,8 +6,6 @@ They are translated here, with a deprecation note: configurations, feeds and cal
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from collective.cli.calls import member_domains
 from collective.cli.printing import note
 from collective.core.address import member_identity, validate_domain
@@ -27,10 +25,8 @@ def full_address(home: Home, text: str) -> str:
         return text
     name = text.lower()
     federation = home.config().federation
-    known = [member_identity(one) for one in sorted(member_domains(home)) if one.partition(".")[0] == name]
-    if not known and federation.domain:
-        with suppress(CollectiveError):
-            known = [member_identity(validate_domain(f"{name}.{federation.domain}"))]
+    bearing = [member_identity(one) for one in sorted(member_domains(home)) if one.partition(".")[0] == name]
+    known = bearing or _unknown_yet(name, federation.domain)
     if home.client_name:  # it cannot know whether its home is set to federation_only
         raise Refused(f"{text!r} is not a whole address", f"write {' or '.join(known) or f'{name}@DOMAIN'}")
     if not known:
@@ -44,3 +40,10 @@ def full_address(home: Home, text: str) -> str:
         raise Refused(f"several members are called {text!r}", f"write {' or '.join(known)}")
     note(f"the address {text!r} is deprecated and will be refused one day; write {known[0]}")
     return known[0]
+
+
+def _unknown_yet(name: str, federation_domain: str) -> list[str]:
+    try:
+        return [member_identity(validate_domain(f"{name}.{federation_domain}"))] if federation_domain else []
+    except CollectiveError:
+        return []

@@ -162,10 +162,7 @@ def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
 def _with_configuration(
     given: NodeSettings, home: HomeFolder, config_file: Path | None, has_path: bool
 ) -> NodeSettings:
-    """Fill in what the command line left out: from the file, or as the node was enrolled.
-
-    Raises: Misconfigured if this machine has no certificate for the node's name.
-    """
+    """Fill in what the command line left out: from the file, or as the node was enrolled."""
     from collective.chunks.placement import label_warnings  # only a separate node needs these
     from collective.daemon.config import config_warnings, load_node_config
 
@@ -176,21 +173,8 @@ def _with_configuration(
     for warning in (*config_warnings(config), *label_warnings(all_labels)):
         note(warning)
     own = load_node_config(enrolled, {}).node
-    name = given.name or section.address.split("@")[0]
-    if not name:  # that of a certificate and key that were copied here, if there is just one pair
-        names = {path.stem for path in home.identity.glob("[!.]*.key") if path.with_suffix(".crt").exists()}
-        name = names.pop() if len(names) == 1 else EMBEDDED_NODE
-    if not (home.identity / f"{name}.crt").exists():
-        if own.address:
-            raise Misconfigured(
-                f"this machine is enrolled as {own.address}, not as {name}",
-                "correct --name, NODE_ADDRESS or `node.address`; or leave them out",
-            )
-        raise Misconfigured(
-            f"{home.path} is not enrolled as a storage node yet",
-            f"at the coordinator: collective enroll token --as {name if name != EMBEDDED_NODE else 'node-02'};"
-            " it prints what to type here",
-        )
+    name = given.name or section.address.split("@")[0] or _default_name(home)
+    _check_enrolled(home, name, own.address)
     return NodeSettings(
         name=name,
         coordinator=given.coordinator or section.coordinator_endpoint,
@@ -199,4 +183,26 @@ def _with_configuration(
         storage_bytes=given.storage_bytes or section.storage_capacity,
         labels=all_labels,
         limits=NodeLimits(*config.performance.limits),
+    )
+
+
+def _default_name(home: HomeFolder) -> str:
+    """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
+    names = {path.stem for path in home.identity.glob("[!.]*.key") if path.with_suffix(".crt").exists()}
+    return names.pop() if len(names) == 1 else EMBEDDED_NODE
+
+
+def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
+    """Raises: Misconfigured where this machine has no certificate of that name."""
+    if (home.identity / f"{name}.crt").exists():
+        return
+    if enrolled_as:
+        raise Misconfigured(
+            f"this machine is enrolled as {enrolled_as}, not as {name}",
+            "correct --name, NODE_ADDRESS or `node.address`; or leave them out",
+        )
+    raise Misconfigured(
+        f"{home.path} is not enrolled as a storage node yet",
+        f"at the coordinator: collective enroll token --as {name if name != EMBEDDED_NODE else 'node-02'};"
+        " it prints what to type here",
     )

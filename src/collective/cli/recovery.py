@@ -73,8 +73,7 @@ def setup() -> None:
     click.clear()
     say("To be sure, from your list:")
     for number in sorted(secrets.SystemRandom().sample(range(len(words)), WORDS_ASKED)):
-        while str(ask(f"Word {number + 1}")).strip().lower() != words[number]:
-            say("That is not what was shown. Look at your list again; Ctrl-C begins anew, and changes nothing.")
+        _ask_back(number, words[number])
     call(home, admission_pb2.SetRecoveryKeyRequest(words_key=_public_key(words)), admission_pb2.SetRecoveryKeyReply)
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
@@ -82,6 +81,11 @@ def setup() -> None:
         is_alone = reader.active_members().keys() <= {reader.own_domain}
     if is_alone:
         note("no other home keeps your keys yet: until a friend joins, keep a copy of this home's whole folder")
+
+
+def _ask_back(number: int, word: str) -> None:
+    while str(ask(f"Word {number + 1}")).strip().lower() != word:
+        say("That is not what was shown. Look at your list again; Ctrl-C begins anew, and changes nothing.")
 
 
 @recovery.command()

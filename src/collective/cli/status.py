@@ -75,9 +75,7 @@ def status(show_connections: bool) -> None:
         say(f"  {_mount_line(mount)}")
         if mount.get("reads"):
             say(f"    {_cache_line(mount, document['address'].partition('@')[2])}")
-        cache = mount.get("cache") or {}
-        no_space = f"{cache['folder']} has no room to spare, or cannot be used" if cache.get("lacks_room") else ""
-        if problem := cache.get("trouble") or no_space:
+        if problem := _cache_problem(mount.get("cache") or {}):
             say(f"    nothing new is cached on disk: {problem}")
         for member, path in mount.get("paths", {}).items() if show_connections else ():
             shown = "the path that this home's coordinator uses" if path.startswith(f"{LOCAL_PROXY} ") else path
@@ -95,6 +93,11 @@ def _mount_line(mount: dict[str, Any]) -> str:
     waiting = "changes on the way" if mount["pending"] else "everything handed over"
     trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
     return f"mount {mount['directory']}  {waiting}{trouble}"
+
+
+def _cache_problem(cache: dict[str, Any]) -> str:
+    no_room = f"{cache['folder']} has no room to spare, or cannot be used" if cache.get("lacks_room") else ""
+    return cache.get("trouble") or no_room
 
 
 def _cache_line(mount: dict[str, Any], own_domain: str) -> str:

@@ -90,30 +90,24 @@ def show() -> None:
     stores = [{name: store.get(name, 0) for name in said} for store in report["datastores"]]
     parts = {name: report.get(name) for name in ("nodes", "pledges", "transfers")}
     print_result({**parts, "datastores": stores})
-    say_lines([*_node_lines(report), *pledge_lines(report.get("pledges"))])
-    for store in report["datastores"]:
-        say(f"  {store['path']}@{store['owner']}  {holders_line(store)}")
-        if store.get("moved_files"):
-            say(f"    {moved_line(store)}")
+    say_lines([*_node_lines(report), *pledge_lines(report.get("pledges")), *_store_lines(report)])
     for row in report["transfers"]:
         say(f"  on their way {transfer_line(row)}")
 
 
-def _nodes_down(report: dict[str, Any]) -> list[dict[str, Any]]:
-    return [one for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down"]
-
-
 def _unregistered(report: dict[str, Any]) -> list[str]:
     """The names of nodes that the coordinator waits for. They stand in its findings and notes, not among its nodes."""
-    absent = {one.get("subject") for one in _nodes_down(report)} - {node["address"] for node in report["nodes"]}
+    down = {one.get("subject") for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down"}
+    absent = down - {node["address"] for node in report["nodes"]}
     return sorted(address.partition("@")[0] for address in absent if address)
 
 
 def _node_lines(report: dict[str, Any]) -> Iterator[str]:
     unregistered = _unregistered(report)
+    down = (one for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down")
     if not report["running"]:
         yield f"  {NODES_UNKNOWN}"
-    elif embedded := next((one for one in _nodes_down(report) if not one.get("subject")), None):  # it has not started
+    elif embedded := next((one for one in down if not one.get("subject")), None):  # it has not started
         yield f"  {embedded['message']}"
         yield f"    {embedded['mend']}"
     elif not report["nodes"] and not unregistered:
@@ -134,6 +128,13 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
         else:
             state = f"{used} of {format_size(node['capacity_bytes'])}"
         yield f"  {name}  {state}  {node['storage_path']}"
+
+
+def _store_lines(report: dict[str, Any]) -> Iterator[str]:
+    for store in report["datastores"]:
+        yield f"  {store['path']}@{store['owner']}  {holders_line(store)}"
+        if store.get("moved_files"):
+            yield f"    {moved_line(store)}"
 
 
 @click.command()

@@ -360,19 +360,11 @@ class Home(HomeFolder):
 
         It raises nothing: the caller keeps what it knew until the file can be read, or is written again.
         """
-
-        def file_stamp() -> tuple[int, int] | None:
-            try:
-                found = (self.path / "peers.json").stat()
-            except OSError:
-                return None
-            return found.st_ino, found.st_mtime_ns
-
-        seen = file_stamp()
+        seen = self._peers_stamp()
 
         def look() -> dict[str, list[feed_pb2.Endpoint]] | None:
             nonlocal seen
-            stamp = file_stamp()
+            stamp = self._peers_stamp()
             if stamp in (seen, None):
                 return None
             try:
@@ -385,6 +377,14 @@ class Home(HomeFolder):
             return saved
 
         return look
+
+    def _peers_stamp(self) -> tuple[int, int] | None:
+        """Another one each time the file is replaced."""
+        try:
+            found = (self.path / "peers.json").stat()
+        except OSError:
+            return None
+        return found.st_ino, found.st_mtime_ns
 
     def save_peers(self, saved: Mapping[str, Iterable[feed_pb2.Endpoint]]) -> None:
         """Durable: the address at which this home joined may be the only one that it knows."""

@@ -24,7 +24,7 @@ from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
-from collective.daemon.node_registration import Registration, fixed_places
+from collective.daemon.node_registration import Places, Registration, fixed_places
 from collective.daemon.own_disks import (
     SUFFIX,
     folder_id,
@@ -83,12 +83,7 @@ async def run_node(
     policy = NodePolicy(member_domain=own.member_domain)
     dial = Dialer(credentials, trust, PathTable(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
     coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
-    if coordinator:
-        places = fixed_places(coordinator)
-    else:
-        from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it
-
-        places = CoordinatorSearch(home, own.member_domain).places
+    places = fixed_places(coordinator) if coordinator else _search(home, credentials)
     registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)
 
     async def limit_stop() -> None:
@@ -185,6 +180,12 @@ async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer
             await sleep_about(SCRUB_SECONDS)
     finally:
         keep_position()
+
+
+def _search(home: HomeFolder, credentials: Credentials) -> Places:
+    from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it
+
+    return CoordinatorSearch(home, credentials.identity.member_domain).places
 
 
 def reserve_bytes(storage_bytes: int, disk_bytes: int) -> int:

@@ -38,9 +38,7 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
         store = writer.reader.store(store_id)
         if store.owner != writer.own_domain:
             raise Refused(f"{store.owner} gives out that DataStore's numbers")
-        last = leased_to(writer, store.store_number, domain)[-MAX_UNUSED_BLOCKS:]
-        if len(last) == MAX_UNUSED_BLOCKS and all(_unused(writer, store.store_number, one) == one for one in last):
-            raise Full(f"{domain} has leased {MAX_UNUSED_BLOCKS} blocks of inode numbers and used none of them")
+        _check_use(writer, store.store_number, domain)
         blocks = min(max(-(-count // BLOCK_COUNT), 1), 16)
         first = writer.reader.next_number(store.store_number)
         if was_lost(writer, store.store_number, first - 1) and (head := writer.reader.head(store_id)).epoch_number > 1:
@@ -50,6 +48,12 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
         lease = feed_pb2.NumberLease(member_domain=domain, first=first, count=blocks * BLOCK_COUNT)
         writer.append_store(store_id, leases=[lease])
         return range(first, first + blocks * BLOCK_COUNT)
+
+
+def _check_use(writer: FeedWriter, store: int, domain: str) -> None:
+    blocks = leased_to(writer, store, domain)[-MAX_UNUSED_BLOCKS:]
+    if len(blocks) == MAX_UNUSED_BLOCKS and all(_unused(writer, store, block) == block for block in blocks):
+        raise Full(f"{domain} has leased {MAX_UNUSED_BLOCKS} blocks of inode numbers and used none of them")
 
 
 def _unused(writer: FeedWriter, store: int, numbers: range) -> range:

@@ -86,8 +86,11 @@ def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = 
 def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, int]) -> None:
     """Record the sizes (inode -> bytes) of files before a member other than the creator overwrites them. They are
     needed once the earlier contents are released."""
-    rows = [(store_id, inode, size) for inode, size in sizes.items()]
-    database.execute_many("INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)", rows)
+    if sizes:
+        database.execute_many(
+            "INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)",
+            [(store_id, inode, size) for inode, size in sizes.items()],
+        )
 
 
 def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: object) -> list[tuple[Any, ...]]:

@@ -107,13 +107,12 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
     If another folder has taken a removed folder's name, the result has the children that the new one lacks instead.
     Removed folders above the path `asked` are also replaced by their children.
     """
-    tree = writer.reader.tree
     folders: dict[int, bytes] = {}
     for parent, *row in _gone_rows(
         writer, store, "EXISTS (SELECT 1 FROM inodes p WHERE p.store = g.store AND p.number = g.parent)", "g.parent"
     ):
         if parent not in folders:
-            folders[parent] = tree.path_of(store, parent)[len(tree.shown_path(store)) :].strip(b"/")
+            folders[parent] = _path_in(writer, store, parent) if parent != ROOT_NUMBER else b""
         waiting = [(folders[parent], tuple(row))]
         while waiting:
             folder, item = waiting.pop()
@@ -143,6 +142,11 @@ def _gone_rows(
         MAX_LISTED,
         *more,
     )
+
+
+def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
+    """The path of a folder that is there, inside its DataStore."""
+    return writer.reader.tree.path_of(store, folder)[len(writer.reader.tree.shown_path(store)) :].strip(b"/")
 
 
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:

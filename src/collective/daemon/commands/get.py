@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -231,20 +231,23 @@ class _Copy:
             self._result.links += stat.S_ISLNK(node.mode)
 
     def _sized_files(self) -> Iterator[tuple[tuple[Node, Path], int]]:
-        """The files and their sizes, for `fetch_each`. Before each portion it prefetches the small files, with one
-        request to each holder; not those whose target exists, since that copy may be kept."""
+        """For `fetch_each`; the tickets of a portion are asked for when its turn comes, unless a copy may stay."""
         for portion in portions(self._files, lambda file: file[0].size_bytes):
-            by_store: dict[bytes, list[VersionReference]] = defaultdict(list)
-            for node, target in portion:
-                if node.size_bytes <= SEGMENT_BYTES and not os.path.lexists(target):
-                    with suppress(CollectiveError):  # `_fetch` says what is wrong with it
-                        content = self._tree.content(node)
-                        if isinstance(content, VersionReference):
-                            by_store[content.store_id].append(content)
-            for references in by_store.values():
-                if len(references) > 1:
-                    self._side.prefetch(references)
+            self._ask_together(node for node, target in portion if not os.path.lexists(target))
             yield from ((file, file[0].size_bytes) for file in portion)
+
+    def _ask_together(self, files: Iterable[Node]) -> None:
+        """Ask for many small files with one question to each home that has them."""
+        by_store: dict[bytes, list[VersionReference]] = defaultdict(list)
+        for node in files:
+            if node.size_bytes <= SEGMENT_BYTES:
+                with suppress(CollectiveError):  # `_fetch` says what is wrong with it
+                    content = self._tree.content(node)
+                    if isinstance(content, VersionReference):
+                        by_store[content.store_id].append(content)
+        for references in by_store.values():
+            if len(references) > 1:
+                self._side.prefetch(references)
 
     async def _fetch(self, node: Node, target: Path, progress: Progress) -> None:
         try:

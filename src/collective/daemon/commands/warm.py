@@ -42,12 +42,7 @@ class WarmResult:
 async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock: Clock) -> WarmResult:
     """Fetch the file, or all files of the folder. Raises: Misconfigured (no mount has a cache, or its disk fails), Full
     (it is too small), NotFound, Refused."""
-    caches = [row["cache"] for row in home.read_mounts() if row.get("cache")]
-    if not caches:
-        raise Misconfigured(
-            "no mount of this home has a cache on a disk", "mount with one: collective mount --cache-dir DIR DIRECTORY"
-        )
-    folder, limit_bytes = Path(caches[-1]["folder"]), int(caches[-1]["limit_bytes"])
+    folder, limit_bytes = _cache_of(home)
     result = WarmResult(folder=str(folder))
     async with (
         open_read_side(home, clock) as side,
@@ -84,6 +79,16 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
                 )
         result.fetched_bytes = side.fetcher.served.total()
     return result
+
+
+def _cache_of(home: Home) -> tuple[Path, int]:
+    """Where the mounts of this home keep what they read, and how much. Raises: Misconfigured."""
+    caches = [row["cache"] for row in home.read_mounts() if row.get("cache")]
+    if not caches:
+        raise Misconfigured(
+            "no mount of this home has a cache on a disk", "mount with one: collective mount --cache-dir DIR DIRECTORY"
+        )
+    return Path(caches[-1]["folder"]), int(caches[-1]["limit_bytes"])
 
 
 def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> Iterator[tuple[bytes, VersionReference]]:
