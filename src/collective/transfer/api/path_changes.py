@@ -147,7 +147,10 @@ class PathChangeService:
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
         if request.WhichOneof("change") in ("restore_version", "restore_removed"):
-            await self._await_entries(store)
+            # what was removed or overwritten can be restored only when the owner's entry about it is here
+            await self.catalog.notifier.wait_until(
+                lambda: not outbox.awaits_entry(self.catalog.writer, store.feed_id), ENTRY_SECONDS
+            )
         await self.numbers.fill(store)
         behind = "" if store.owner == self.own_address.domain else BEHIND
         for attempt in range(TRIES):
@@ -171,11 +174,6 @@ class PathChangeService:
                 # planned again it is what is left of it: other operations, which need other ids
                 request.id.random = blake3(request.id.random).digest(ID_BYTES)
         raise AssertionError("the loop ends by return or raise")
-
-    async def _await_entries(self, store: DataStore) -> None:
-        """What was removed or overwritten can be restored only when the owner's entry about it is here."""
-        writer = self.catalog.writer
-        await self.catalog.notifier.wait_until(lambda: not outbox.awaits_entry(writer, store.feed_id), ENTRY_SECONDS)
 
     async def _plan(self, request: control_pb2.CommitRequest, actor: str) -> Plan:
         asked = getattr(request, request.WhichOneof("change") or "")

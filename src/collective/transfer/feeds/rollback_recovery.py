@@ -44,21 +44,20 @@ class RollbackRecovery:
     async def tick(self, now: float) -> None:
         """Ask the members that have not answered, `now` in monotonic seconds; while the member list is unknown or has
         no others, all known homes."""
-        if not self.catalog.writer.unverified_feeds():
+        writer = self.catalog.writer
+        if not writer.unverified_feeds():
             self._confirm_until = min(self._confirm_until, now + CONFIRM_SECONDS)
             unconfirmed = self._unconfirmed if now < self._confirm_until else ()
-            asked = sorted({*unconfirmed, *unanswered(self.catalog.writer)})
+            asked = sorted({*unconfirmed, *unanswered(writer)})
             late = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
             await asyncio.gather(*(self._ask_late(domain, now) for domain in late))
             return
-        admitted = self.catalog.writer.own_is_admitted()
-        feeds = self.catalog.writer
         # the excused when no other member is left to ask
-        awaited = rollback_check.awaited(feeds) or rollback_check.not_responded(feeds)
-        asked = awaited if admitted and awaited else self.coordinators.peer_directory.domains()
+        awaited = rollback_check.awaited(writer) or rollback_check.not_responded(writer)
+        asked = awaited if writer.own_is_admitted() and awaited else self.coordinators.peer_directory.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
         await asyncio.gather(*(self._ask(domain, now) for domain in due))
-        self._unconfirmed, self._confirm_until = set(feeds.member_responses.answered), math.inf
+        self._unconfirmed, self._confirm_until = set(writer.member_responses.answered), math.inf
 
     async def _ask_late(self, domain: str, now: float) -> None:
         """Whether it follows the new epochs, and keeps nothing that they left behind. If it follows those of a second
@@ -132,12 +131,8 @@ class SupersededSender:
     async def _send(self, superseded: SupersededEntries) -> None:
         if not self.coordinators.peer_directory.endpoints(superseded.owner):
             return
-        await self.coordinators.call(
-            superseded.owner,
-            HAND_BACK,
-            control_pb2.HandBackRequest(feed_id=superseded.feed_id, entries=superseded.entries),
-            CALL_TIMEOUT_SECONDS,
-        )
+        request = control_pb2.HandBackRequest(feed_id=superseded.feed_id, entries=superseded.entries)
+        await self.coordinators.call(superseded.owner, HAND_BACK, request, CALL_TIMEOUT_SECONDS)
         await self.catalog.change(return_entries.note_returned, superseded)
         count = len(superseded.entries)
         self.catalog.observer.info(

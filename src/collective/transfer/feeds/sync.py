@@ -170,18 +170,19 @@ class EntryTaker:
         """
         here = self.catalog.reader.heads()
         nothing = feed_pb2.Position()
-        theirs = self.catalog.reader.feeds_for(domain, self.catalog.writer.clock.wall())  # of others it need not know
-        wanted = (
-            here.keys() & theirs if feeds is None else [one for one in feeds if not self.catalog.writer.is_forked(one)]
-        )
-        if feeds is not None and not wanted:
-            return PullResult(progress=False, complete=True)
-        heads = [feed_pb2.FeedHead(feed_id=feed, head=here.get(feed, nothing)) for feed in wanted]
-        if feeds is None:  # we send a former follower no head, so it would offer its snapshot without end
+        if feeds is None:
+            theirs = self.catalog.reader.feeds_for(domain, self.catalog.writer.clock.wall())  # it need not know others
+            wanted = [(feed, here[feed]) for feed in here.keys() & theirs]
+            # we send a former follower no head, so it would offer its snapshot without end
             bases = self._bases.get(domain, {})
-            heads += [feed_pb2.FeedHead(feed_id=feed, head=bases[feed]) for feed in bases.keys() - theirs]
+            wanted += [(feed, bases[feed]) for feed in bases.keys() - theirs]
             lacking = {store.feed_id for store in self.catalog.reader.own_datastores()} - here.keys()
-            heads += [feed_pb2.FeedHead(feed_id=feed, head=nothing) for feed in sorted(lacking)]
+            wanted += [(feed, nothing) for feed in sorted(lacking)]
+        else:
+            wanted = [(feed, here.get(feed, nothing)) for feed in feeds if not self.catalog.writer.is_forked(feed)]
+            if not wanted:
+                return PullResult(progress=False, complete=True)
+        heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in wanted]
         request = control_pb2.FollowRequest(
             heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
         )

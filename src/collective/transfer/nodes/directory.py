@@ -107,12 +107,8 @@ class NodeDirectory:
         self.withdrawn.discard(str(address))
         self.start_problems.pop(str(address), None)
         places = [endpoint.lane for endpoint in request.endpoints]
-        port = self.embedded.port
-        if (
-            port
-            and str(address) == self.embedded.address
-            and all(parse_host_port(place)[1] != port for place in places)
-        ):
+        port = self.embedded.port if str(address) == self.embedded.address else 0
+        if port and all(parse_host_port(place)[1] != port for place in places):
             raise Refused(
                 f"{address} is the storage inside the coordinator (--storage), and another node calls itself so",
                 "enrol that one under its own name, at the coordinator: collective enroll token --as node-02",
@@ -248,7 +244,7 @@ class NodeDirectory:
             await asyncio.wait([self.refresh_soon()], timeout=LATE_SECONDS if is_writable and not is_unknown else None)
             if all(node.status is None for node in self._nodes.values()):  # a disk spins up for longer than one call
                 await asyncio.shield(self.refresh_soon())
-        usable = [name for name in self._nodes if name not in self.draining] or self._nodes
+        usable = {name: node for name, node in self._nodes.items() if name not in self.draining} or self._nodes
         candidates = [
             CandidateNode(
                 name=name,
@@ -256,8 +252,7 @@ class NodeDirectory:
                 labels=node.labels,
                 alive=node.room is not None,
             )
-            for name, node in self._nodes.items()
-            if name in usable
+            for name, node in usable.items()
         ]
         if not any(candidate.alive for candidate in candidates):
             for node in self._nodes.values():

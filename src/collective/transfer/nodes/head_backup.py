@@ -37,6 +37,7 @@ class NodeHeads(FolderHeadKeeper):
 
     def __init__(self, folders: Sequence[Path], is_mounted: Callable[[], bool], observer: Observer) -> None:
         super().__init__(folders, is_mounted)
+        self._in_home = FolderHeadKeeper(folders[:1])
         self._observer = observer
         self._nodes: NodeDirectory | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -75,7 +76,7 @@ class NodeHeads(FolderHeadKeeper):
             return None
         if not self._disk_node:
             return super().contacts()
-        own = FolderHeadKeeper([self._own]).contacts()
+        own = self._in_home.contacts()
         return self._read_contacts if own is None else own.union(self._read_contacts or ())
 
     def forget_contacts(self) -> None:
@@ -84,7 +85,7 @@ class NodeHeads(FolderHeadKeeper):
         if not self._disk_node:
             super().forget_contacts()
             return
-        FolderHeadKeeper([self._own]).forget_contacts()
+        self._in_home.forget_contacts()
         concurrent.futures.wait([self._disk_thread.submit(self._forget_disk_contacts)], CALL_SECONDS)
 
     def _forget_disk_contacts(self) -> None:
@@ -96,7 +97,7 @@ class NodeHeads(FolderHeadKeeper):
         domains = set(domains)
         if self._disk_node:
             with suppress(Full, Misconfigured):
-                FolderHeadKeeper([self._own]).keep_contacts(domains)
+                self._in_home.keep_contacts(domains)
                 self._are_contacts_outdated = False
                 concurrent.futures.wait([self._disk_thread.submit(self._copy_contacts)], CALL_SECONDS)
                 return
@@ -140,7 +141,7 @@ class NodeHeads(FolderHeadKeeper):
         is_late = write is not None and not write.done()
         if write is None or write.running() or write.done():  # else it has yet to begin, and takes this head too
             write = self._disk_write = self._disk_thread.submit(self._write_to_disk)
-        FolderHeadKeeper([self._own]).keep(feed_id, position)
+        self._in_home.keep(feed_id, position)
         concurrent.futures.wait([write], 0 if is_late else CALL_SECONDS)
 
     def _write_to_disk(self) -> None:

@@ -162,7 +162,7 @@ class RelayService:
         return hashes, bytes(encrypted)
 
     async def _from_nodes(
-        self, member: str, request: lane_pb2.ReadRequest, size: int, buffer: memoryview, first: NodeRecord | None = None
+        self, member: str, request: lane_pb2.ReadRequest, size: int, buffer: memoryview, first: NodeRecord | None
     ) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
         """Ask own nodes in turn, silent ones last, and the next one early when an answer is late, until one has it:
         that node, the hash list, and the segments in the buffer. Two nodes that have the chunk write the same bytes

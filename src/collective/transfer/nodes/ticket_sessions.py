@@ -105,7 +105,9 @@ class TicketSessions:
                 pages=request.pages,
             )
             ticket, layout_hash = self.policy.verify_read(request.signed_ticket, member, now, layout)
-            handle = _Handle(ticket, list(request.pages), self._chunks_of(member, layout_hash))
+            # what the member's other connections have presented counts here too
+            chunks = self._layouts[member, layout_hash] = self._layouts.get((member, layout_hash), {})
+            handle = _Handle(ticket, list(request.pages), chunks)
         else:
             handle = _Handle(self.policy.verify(request.signed_ticket, member, now))
             if handle.ticket.HasField("read"):
@@ -152,12 +154,6 @@ class TicketSessions:
     def upload_scope(self, caller: DataCaller, handle: int) -> ticket_pb2.UploadScope:
         """What an upload handle opens. Raises: Refused."""
         return self._handle(caller, handle, "upload").ticket.upload
-
-    def _chunks_of(self, member: str, layout_hash: bytes) -> dict[bytes, int]:
-        """The chunks that this member has shown pages of, shared by its connections, bounded."""
-        key = (member, layout_hash)
-        chunks = self._layouts[key] = self._layouts.get(key, {})
-        return chunks
 
     def _handle(self, caller: DataCaller, number: int, scope: str) -> _Handle:
         """A handle that still counts, the last now to be given up for a new one. Raises: Refused."""

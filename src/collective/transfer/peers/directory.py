@@ -97,11 +97,8 @@ class PeerDirectory:
         other is known. It may have been this home's own line that failed."""
         if domain in self._answered and self._answered[domain].grpc == place:
             del self._answered[domain]
-        if (
-            domain in self._unpublished
-            and self._unpublished[domain].grpc == place
-            and not self._is_only_address(domain)
-        ):
+        unpublished = self._unpublished.get(domain)
+        if unpublished is not None and unpublished.grpc == place and not self._is_only_address(domain):
             del self._unpublished[domain]
             self.keep()
 
@@ -114,10 +111,11 @@ class PeerDirectory:
         if (saved := self._saved_since()) is not None:
             self._published = {domain: list(ends) for domain, ends in saved.items()}
         met = [self._unpublished[domain]] if domain in self._unpublished else []
+        indirect = []
         if domain == self._catalog.own_domain:
             met += self._own()
-        is_other = domain != self._catalog.own_domain
-        indirect = self.traversal.endpoints() if self.traversal is not None and is_other else []
+        elif self.traversal is not None:
+            indirect = self.traversal.endpoints()
         unique: dict[str, feed_pb2.Endpoint] = {}
         for endpoint in [*met, *ordered(self._named(domain)), *indirect]:
             unique.setdefault(endpoint.grpc, endpoint)

@@ -26,17 +26,11 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import HASH_BYTES, chunk_id, hash_segments, page_name
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
-from collective.core.layout import (
-    CHUNKS_PER_PAGE,
-    ENCRYPTED_SEGMENT_BYTES,
-    MAX_ENCRYPTED_CHUNK_BYTES,
-    VersionLayout,
-    decode_page,
-    segment_count,
-)
+from collective.core.layout import CHUNKS_PER_PAGE, ENCRYPTED_SEGMENT_BYTES, VersionLayout, decode_page, segment_count
 from collective.core.tasks import TasksByKey
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.nodes.relay import HASHES_BYTES
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
@@ -59,7 +53,6 @@ LAST_PAUSE_SECONDS = 600.0
 REST_SECONDS = 1.0  # between daily questions: they disturb nobody
 SLOW_SEARCH_SECONDS = 0.2  # spent on reading unproven copies of which none was due; then the next search waits …
 SEARCH_PAUSE_FACTOR = 10  # … so many times as long
-HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
 
 
 class _Pause(Backoff):

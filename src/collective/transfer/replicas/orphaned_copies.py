@@ -69,7 +69,7 @@ class OrphanedCopies:
         query = "SELECT version_id FROM missing_copies WHERE domain = ? AND feed_id = ?"
         missing = await asyncio.to_thread(self.catalog.database.column, query, self.catalog.own_domain, store_id)
         for part in by_count(missing, CHECKED_AT_ONCE):
-            listed = await asyncio.to_thread(self._chunks, store_id, list(part))
+            listed = await asyncio.to_thread(self._chunks, store_id, part)
             wanted = distinct(chunk for chunks in listed.values() for chunk in chunks)
             async with self.kept.repair.guard.needing([id_ for id_, _ in wanted]):
                 there = await self.kept.repair.nodes.holding(store_id, wanted)

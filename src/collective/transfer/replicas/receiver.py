@@ -101,9 +101,7 @@ class ReplicaReceiver:
                 answer.already_held = copy.version_id in here
                 if not answer.already_held:
                     wanted_bytes += copy.sealed_bytes
-                    coming[request.store_id, copy.version_id] = (
-                        copy.sealed_bytes if copy.version_id not in stored else 0
-                    )
+                    coming[request.store_id, copy.version_id] = 0 if copy.version_id in stored else copy.sealed_bytes
         reply = control_pb2.OfferCopyReply(already_held=all(answer.already_held for answer in answers))
         if len(offered) > 1:
             reply.answers.extend(answers)

@@ -197,8 +197,8 @@ class LeaseTable:
 
     def all_held(self, now: float) -> list[tuple[int, Directory]]:
         """Every lease that is out: (session, directory)."""
-        for session in list(self._sessions):
-            if self._sessions[session].expires <= now:
+        for session, standing in list(self._sessions.items()):
+            if standing.expires <= now:
                 self._lapse(session)
         return [(session, directory) for directory, session in self._holders.items()]
 

@@ -155,9 +155,7 @@ class OutboxSender:
                 future.set_result((Outcome(outcome=submit_pb2.APPLIED), None))
         return QueuedChanges(self, store, queue, futures, malformed, numbers)
 
-    async def send_compare_and_set(
-        self, store: DataStore, operations: Sequence[Change], *, shown: bool = False
-    ) -> Reply:
+    async def send_compare_and_set(self, store: DataStore, operations: Sequence[Change], *, shown: bool) -> Reply:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
@@ -184,7 +182,9 @@ class OutboxSender:
 
     async def _note_done(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
-        if not self._has(store, position):
+        reader = self.catalog.reader
+        # the entry of a feed that this home does not follow never arrives
+        if store.feed_id in reader.heads() and not reader.has_entry(store.feed_id, position):
             changes, outcomes = zip(*done, strict=True)
             await self.catalog.change(
                 outbox.enqueue_committed, store.feed_id, changes, outcomes, now=self.catalog.clock.wall()
@@ -215,15 +215,10 @@ class OutboxSender:
                     await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
         raise self._away(store)
 
-    def _has(self, store: DataStore, position: feed_pb2.Position) -> bool:
-        """Whether our own database has the entry, or never will because we do not follow that feed."""
-        reader = self.catalog.reader
-        return store.feed_id not in reader.heads() or reader.has_entry(store.feed_id, position)
-
     # ------------------------------------------------------------ sending
 
     def _wake(self, store_id: bytes) -> None:
-        self._sending.start(store_id, partial(self._forward, store_id, self._queues[store_id]))
+        self._sending.start(store_id, partial(self._forward, store_id))
 
     async def _requeue_after_absence(self, store: DataStore) -> None:
         """If the owner is back, have the done changes sent again. Precedes each call, which may build on them."""
@@ -233,9 +228,9 @@ class OutboxSender:
             self._wake(store.feed_id)
         queue.life = life
 
-    async def _forward(self, store_id: bytes, queue: _Queue) -> None:
+    async def _forward(self, store_id: bytes) -> None:
         """Send until nothing waits."""
-        pause = Backoff(0.2, 5.0)
+        queue, pause = self._queues[store_id], Backoff(0.2, 5.0)
         while True:
             try:
                 while await self._forward_once(store_id, queue):
