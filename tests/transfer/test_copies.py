@@ -238,7 +238,7 @@ async def test_second_copies_cross_the_uplink_before_third_ones(
     world: World, monkeypatch: pytest.MonkeyPatch, size_bytes: int, was_away: bool
 ) -> None:
     """Two hosts that are as fast as each other; or carol alone, who was away while bob got the first half."""
-    monkeypatch.setattr(sender, "TOGETHER_BYTES", 1)
+    monkeypatch.setattr(sender, "BATCH_BYTES", 1)
     store_id, alice = store_of(world, 3), world.federation.catalogs["alice"]
 
     def put_four() -> set[bytes]:
@@ -1350,7 +1350,7 @@ async def test_a_refused_copy_waits_once_when_its_round_breaks_off(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each entry would be offered and postponed by itself."""
-    monkeypatch.setattr(sender, "TOGETHER_BYTES", 1)
+    monkeypatch.setattr(sender, "BATCH_BYTES", 1)
     put_versions(world.federation.catalogs["alice"], store_of(world), 2, [ALICE, BOB])
     maker = world.maker()
     monkeypatch.setattr(maker, "_offer", AsyncMock(side_effect=cycle([Refused("no"), Unreachable("bob is off")])))

@@ -113,9 +113,9 @@ def test_an_ended_connection_frees_at_once_only_what_its_mount_knows_of() -> Non
     """Closed by the mount: free. Cut otherwise: the mount may not know, and the term runs out first."""
     table = table_with(1, 2)
     table.ask(1, HERE, 0.0)
-    table.end(1, 0.5, known_there=True)
+    table.end(1, 0.5, closed_by_mount=True)
     assert table.ask(2, HERE, 0.5).granted
-    table.end(2, 1.0, known_there=False)
+    table.end(2, 1.0, closed_by_mount=False)
     table.open(3, 1.0)
     assert table.ask(3, HERE, 1.0).recall == 2
     assert not table.renew(2, 1.1), "nothing is heard over a connection that ended"
@@ -138,8 +138,8 @@ def test_a_directory_that_is_being_changed_is_not_lent() -> None:
     table.ask(1, HERE, 0.0)
     table.begin([HERE, THERE])
     table.begin([THERE])
-    assert table.in_the_way(None, [HERE, THERE], 0.1) == [HERE]
-    assert table.in_the_way(1, [HERE, THERE], 0.1) == []
+    assert table.held_by_others(None, [HERE, THERE], 0.1) == [HERE]
+    assert table.held_by_others(1, [HERE, THERE], 0.1) == []
     assert table.ask(1, HERE, 0.1).granted
     assert not table.ask(2, THERE, 0.1).granted
     table.finish([HERE, THERE])
@@ -351,7 +351,7 @@ class SimulatedHome:
             mount.suspended_until = max(mount.suspended_until, self.now + self.random.choice([0.1, 1.0, 4.0, 8.0]))
         elif roll < 0.985:
             mount.connected = False
-            self.table.end(mount.session, self.now, known_there=True)
+            self.table.end(mount.session, self.now, closed_by_mount=True)
         else:
             self.cut(mount)
         holders = [one.name for one in self.mounts if one.believes(directory, self.now)]
@@ -360,7 +360,7 @@ class SimulatedHome:
     def cut(self, mount: SimulatedMount) -> None:
         """The coordinator's side ends the connection; the mount hears of it later, if at all in time."""
         session = mount.session
-        self.table.end(session, self.now, known_there=False)
+        self.table.end(session, self.now, closed_by_mount=False)
 
         def heard() -> None:
             if mount.session == session:
@@ -405,7 +405,9 @@ def cut_frees_at_once(patch: pytest.MonkeyPatch) -> None:
     """A coordinator that takes a connection it cut itself for one that the mount gave up."""
     end = LeaseTable.end
     patch.setattr(
-        LeaseTable, "end", lambda table, session, now, *, known_there: end(table, session, now, known_there=True)
+        LeaseTable,
+        "end",
+        lambda table, session, now, *, closed_by_mount: end(table, session, now, closed_by_mount=True),
     )
 
 

@@ -452,7 +452,7 @@ class SimulatedOwner:
 
     def recall(self, then: Callable[[], None]) -> None:
         """The own mount makes nothing more from memory, and answers when what it made is committed."""
-        if not self.leases.in_the_way(None, [HERE], self.now):
+        if not self.leases.held_by_others(None, [HERE], self.now):
             then()
         elif self.unsent:
             self.leases.recall(1, HERE)

@@ -33,7 +33,7 @@ from collective.transfer.time_slices import in_slices
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 from collective.wire import control_pb2, feed_pb2
 
-StandingGrants = dict[tuple[bytes, bytes], feed_pb2.Grant]  # by the ids of DataStore and grant
+ActiveGrants = dict[tuple[bytes, bytes], feed_pb2.Grant]  # by the ids of DataStore and grant
 
 
 @dataclass(frozen=True)
@@ -58,28 +58,28 @@ class ControlService:
             )
         notes: list[str] = []
         self._resolve_members(request.limits)
-        standing = next((one for one in self.catalog.reader.own_datastores() if one.path == request.path), None)
-        if standing is not None:
+        existing = next((one for one in self.catalog.reader.own_datastores() if one.path == request.path), None)
+        if existing is not None:
             notes.append("it was there already; the settings given were applied")
 
         def create(writer: FeedWriter) -> DataStore:
-            if standing is None:
+            if existing is None:
                 notes.extend(self._moved_aside(request.path))
             for store in writer.reader.own_datastores():
                 if store.path == request.path:
                     _check_may_loosen(caller, store, datastores.limits_with(writer, store, request))
             return datastores.configure_datastore(writer, request)
 
-        before = self.standing_grants()
-        if request.from_folder and standing is None:
+        before = self._active_grants()
+        if request.from_folder and existing is None:
             notes += self.folders.not_inherited(request)
             made = await self.folders.make(request, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)
         info = await asyncio.to_thread(self.info, made)
-        if standing is None:
-            notes += self.grant_notes(before, made)
-        return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
+        if existing is None:
+            notes += self._grant_notes(before, made)
+        return control_pb2.DataStoreReply(datastore=info, created=existing is None, notes=notes)
 
     async def list_datastores(
         self, caller: Caller, request: control_pb2.ListDataStoresRequest
@@ -104,17 +104,17 @@ class ControlService:
             notes.extend(self._moved_aside(request.new_path))
             return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        before = self.standing_grants()
+        before = self._active_grants()
         store = await self.catalog.change(rename)
-        notes += self.grant_notes(before, store)
+        notes += self._grant_notes(before, store)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        before = self.standing_grants()
+        before = self._active_grants()
         store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
-        notes = self.grant_notes(before, store)
+        notes = self._grant_notes(before, store)
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
         if queued := queued_changes(self.catalog.writer, store):
@@ -136,10 +136,10 @@ class ControlService:
         async with self._adopting:
             if outdated := own_outdated_adoption(self.catalog.writer, old):
                 return await self._adopt_late_files(old, outdated)
-        before = self.standing_grants()
+        before = self._active_grants()
         new = await self._adopt(old, request.new_path or old.path)
         info = await asyncio.to_thread(self.info, new)
-        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self.grant_notes(before, new))
+        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self._grant_notes(before, new))
 
     async def _adopt_late_files(self, old: DataStore, new: DataStore) -> control_pb2.DataStoreReply:
         try:
@@ -217,7 +217,7 @@ class ControlService:
             for owner, old, new in moved_aside(self.catalog.writer, path)
         ]
 
-    def standing_grants(self) -> StandingGrants:
+    def _active_grants(self) -> ActiveGrants:
         """Those that count in this home's DataStores now."""
         return {
             (store.feed_id, grant.id): grant
@@ -225,9 +225,9 @@ class ControlService:
             for grant in self._grants(store)
         }
 
-    def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
+    def _grant_notes(self, before: ActiveGrants, store: DataStore) -> list[str]:
         """What became of grants when a DataStore was made, moved or deleted, and who gains rights in it by its path."""
-        after = self.standing_grants()
+        after = self._active_grants()
         old = {grant.id: grant for grant in before.values()}
         new = {grant.id for grant in after.values()}
         kept = {(grant.subject, rights_text(grant), grant.path) for grant in after.values()}  # also under another id

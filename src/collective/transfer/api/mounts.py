@@ -29,7 +29,7 @@ def mount_handlers(
         note_read(request.read_versions)
         return lane_pb2.EventsReply(counter=await submit.catalog.notifier.wait_past(request.after, EVENT_WAIT_SECONDS))
 
-    async def hand_in(caller: DataCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
+    async def submit_changes(caller: DataCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         try:
             return await submit.submit(
                 request.store_id,
@@ -59,7 +59,7 @@ def mount_handlers(
 
     return {
         EVENTS.number: EVENTS.answered_by(events),
-        SUBMIT_TO_OWN.number: SUBMIT_TO_OWN.answered_by(hand_in),
+        SUBMIT_TO_OWN.number: SUBMIT_TO_OWN.answered_by(submit_changes),
         LEASE_OWN_NUMBERS.number: LEASE_OWN_NUMBERS.answered_by(lease_numbers),
         BEGIN_UPLOAD.number: BEGIN_UPLOAD.answered_by(begin_upload),
         AWAIT_LEVEL.number: AWAIT_LEVEL.answered_by(await_level),

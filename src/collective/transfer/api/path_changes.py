@@ -63,7 +63,7 @@ class PathChangeService:
     uploads: UploadService
     own_address: FederatedAddress
     taker: EntryTaker
-    gates: dict[bytes, asyncio.Lock] = field(default_factory=dict)
+    _plan_locks: dict[bytes, asyncio.Lock] = field(default_factory=dict)
     """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
     """Why no other home will take what is stored here."""
@@ -86,14 +86,14 @@ class PathChangeService:
         self._check_may_write(store, rest)
         await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner or "", open_files=True))
         find = self.catalog.reader.tree.find
-        standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
+        existing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         if store.readable and (store.limits.quota_bytes or store.limits.member_quotas):
             async with self._counting:
-                await asyncio.to_thread(self._check_quota, store, standing, request)
+                await asyncio.to_thread(self._check_quota, store, existing, request)
         reply = await self.uploads.begin(store, request)
-        if standing is not None:
-            reply.current_inode = standing.number
-            reply.current_version_id = standing.version_id or b""
+        if existing is not None:
+            reply.current_inode = existing.number
+            reply.current_version_id = existing.version_id or b""
         return reply
 
     async def flush_mounts(
@@ -103,14 +103,14 @@ class PathChangeService:
         await self.submit.outbox_sender.until_noted()
         return control_pb2.FlushMountsReply(unsent_reason=await self.submit.leases.flush_mounts(request))
 
-    async def _flush(self, request: control_pb2.FlushMountsRequest, *, insists: bool = False) -> bool:
+    async def _flush(self, request: control_pb2.FlushMountsRequest, *, required: bool = False) -> bool:
         """Whether this home's mounts have sent what they changed at these paths. A command would otherwise change a
-        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
+        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `required`."""
         await self.submit.outbox_sender.until_noted()
         try:
             return not await self.submit.leases.flush_mounts(request)
         except Unreachable:
-            if insists:
+            if required:
                 raise
             return False
 
@@ -141,8 +141,8 @@ class PathChangeService:
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
             return reply
-        insists = bool(files_of(request)) and self.submit.commits(store)
-        is_flushed = await self._flush(flush_before(request), insists=insists)
+        required = bool(files_of(request)) and self.submit.commits(store)
+        is_flushed = await self._flush(flush_before(request), required=required)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
@@ -223,11 +223,11 @@ class PathChangeService:
         is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
         reply = _reply(request, plan.store)
         reply.changes = plan.count
-        await self._ask(plan, _parts(plan), reply)
+        await self._submit_parts(plan, _parts(plan), reply)
         if not plan.changes:  # all that was asked is there already
             reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
         if is_unsettled:
-            _judge_found(request, plan, reply)
+            _mark_unconfirmed(request, plan, reply)
         return reply
 
     async def _ask_owner(
@@ -240,34 +240,34 @@ class PathChangeService:
         """
         reply = _reply(request, store)
         may_be_behind = request.catch_up and not await self._sync_now(store)
-        async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
+        async with self._plan_locks.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
             reply.changes = plan.count
             left = _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
-                    await self._ask(plan, left, reply)
+                    await self._submit_parts(plan, left, reply)
             queued = [await self.submit.enqueue(store, plan.changes[part]) for part in left]
         answers = [await changes.reply() for changes in queued]
         try:
             for answer in answers:
-                self._judge(answer, reply)
+                self._apply_outcomes(answer, reply)
         except CollectiveError:
             await self.catalog.change(outbox.discard, [number for changes in queued for number in changes.numbers])
             raise
         if is_unsettled or may_be_behind:
-            _judge_found(request, plan, reply)
+            _mark_unconfirmed(request, plan, reply)
         return reply
 
-    async def _ask(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
-        """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
+    async def _submit_parts(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
+        """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_apply_outcomes`."""
         while left:
             answer = await self.submit.submit(plan.store.feed_id, plan.changes[left[0]], compare_and_set=True)
-            self._judge(answer, reply)
+            self._apply_outcomes(answer, reply)
             left.popleft()
 
-    def _judge(self, answer: submit_pb2.SubmitReply, reply: control_pb2.CommitReply) -> None:
+    def _apply_outcomes(self, answer: submit_pb2.SubmitReply, reply: control_pb2.CommitReply) -> None:
         """Put position, notes and `staged` into the reply. Raises: the reason why an operation was not done."""
         begun = bool(reply.position.seq)  # something of the plan was done before
         if answer.position.seq:
@@ -402,11 +402,11 @@ class PathChangeService:
                 store.grant_hint("write", self.own_address.domain),
             )
 
-    def _check_quota(self, store: DataStore, standing: Node | None, request: control_pb2.BeginUploadRequest) -> None:
+    def _check_quota(self, store: DataStore, existing: Node | None, request: control_pb2.BeginUploadRequest) -> None:
         """Check the quota before a content is sent in vain; the owner judges again. After a change of another member's
         DataStore it reads all its files. Raises: Full."""
         member, size_bytes = self.own_address.domain, request.size_bytes
-        reader, more = self.catalog.reader, size_bytes - (standing.size_bytes if standing is not None else 0)
+        reader, more = self.catalog.reader, size_bytes - (existing.size_bytes if existing is not None else 0)
         if request.HasField("growth_bytes"):
             more = request.growth_bytes
         if more <= 0 and request.HasField("needed_bytes") and not request.needed_bytes:
@@ -437,7 +437,7 @@ def _parts(plan: Plan) -> deque[slice]:
     return parts
 
 
-def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
+def _mark_unconfirmed(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
     were refused, or it may lack entries: the owner may not have those files, and `put --move` must keep the source."""
     files = files_of(request)

@@ -40,14 +40,16 @@ class PurgeService:
         if domain not in reader.removed_members():
             raise NotFound(f"{domain} was never a member", "`collective federation members` lists them")
         unconfirmed = await self.unconfirmed()
-        means: list[str] = await asyncio.to_thread(list, self._means(domain, unconfirmed, self.deletion.in_step()))
+        means: list[str] = await asyncio.to_thread(
+            list, self._consequences(domain, unconfirmed, self.deletion.in_step())
+        )
         if request.really:
             await in_slices(self.catalog.write, purge(self.catalog.writer, domain, self.deletion.in_step()))
             self.catalog.notifier.notify()
             self.deletion.soon()
         return control_pb2.PurgeMemberReply(member=domain, means=means)
 
-    def _means(self, domain: str, unconfirmed: Set[str], in_step: Set[str]) -> Iterator[str]:
+    def _consequences(self, domain: str, unconfirmed: Set[str], in_step: Set[str]) -> Iterator[str]:
         writer, removed = self.catalog.writer, self.catalog.reader.removed_members()
         for store in (one for one in writer.reader.datastores() if one.owner == domain):
             path = path_text(store.path_before)

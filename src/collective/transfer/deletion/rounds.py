@@ -73,10 +73,10 @@ class Deletion:
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
     _pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, RETRY_SECONDS))  # after a round stopped
-    _short_until: float = -math.inf
+    _full_until: float = -math.inf
     _placed: int = 0  # versions on this home at the last look
     _awaited: Set[str] = frozenset()  # absent members for which the last round kept surplus copies
-    _gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _sweep_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self) -> None:
         """For ever. Ends by cancellation."""
@@ -132,8 +132,8 @@ class Deletion:
 
     def need_room(self) -> None:
         """Something did not fit."""
-        if self.catalog.clock.monotonic() >= self._short_until:
-            self._short_until = self.catalog.clock.monotonic() + LEAST_SECONDS
+        if self.catalog.clock.monotonic() >= self._full_until:
+            self._full_until = self.catalog.clock.monotonic() + LEAST_SECONDS
             self.soon()
 
     def soon(self) -> None:
@@ -214,7 +214,7 @@ class Deletion:
         Raises: Unreachable, NotFound, Corrupt, Refused, Conflict: something that must be known is not; nothing more is
         deleted then.
         """
-        async with self._gate, self.guard.round():
+        async with self._sweep_lock, self.guard.round():
             await self.nodes.refresh()
             if reasons := self.waits_for():
                 self._waited_for = "; ".join(reasons)
@@ -286,7 +286,7 @@ class Deletion:
 
     def is_full(self) -> bool:
         """Whether a node of this home is nearly full, or something did not fit: what was released goes at once."""
-        if self.catalog.clock.monotonic() < self._short_until:
+        if self.catalog.clock.monotonic() < self._full_until:
             return True
         known = [node.room for node in self.nodes.all() if node.room is not None]
         return any(status.free_bytes * NEARLY_FULL < status.capacity_bytes for status in known)

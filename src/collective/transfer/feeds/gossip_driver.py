@@ -101,7 +101,7 @@ class GossipDriver:
         )
         self._running: asyncio.TaskGroup | None = None
         self._alarm = asyncio.Event()
-        self._looking = asyncio.Lock()
+        self._report_lock = asyncio.Lock()
         self._seen: dict[bytes, Head] = {}
         self._view_due = 0.0
         self._deliveries: asyncio.Queue[Deliver] = asyncio.Queue(DELIVERIES_WAITING)
@@ -225,20 +225,20 @@ class GossipDriver:
         """Read what changed in the catalogue once, and report it to the engine."""
         if self._left:
             return  # a word more, and this member would count as here again
-        async with self._looking:
-            view, moved = await self._catalog.write(self._look)
+        async with self._report_lock:
+            view, moved = await self._catalog.write(self._read_changes)
             now = self._clock.monotonic()
             if view is not None:
                 self._take_view(view)
                 self._carry_out(self._engine.set_member_list(self._member_list(), now))
                 self._carry_out(self._engine.describe(self._parts.own.endpoints, view.datastores, now))
-            for news in moved:
-                self._seen[news.feed] = news.head
-                self._carry_out(self._engine.advanced(news.feed, news.head, news.entries, now))
+            for advance in moved:
+                self._seen[advance.feed] = advance.head
+                self._carry_out(self._engine.advanced(advance.feed, advance.head, advance.entries, now))
             if view is not None:
                 self._carry_out(self._engine.rights_changed(now))
 
-    def _look(self) -> tuple[GossipView | None, list[FeedAdvance]]:
+    def _read_changes(self) -> tuple[GossipView | None, list[FeedAdvance]]:
         """What changed, read on the writer's thread; also rights and keys when they may have changed."""
         moved = read_moved(self._catalog.writer, self._seen)
         view, reader = None, self._catalog.reader

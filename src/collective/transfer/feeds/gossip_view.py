@@ -22,8 +22,8 @@ from collective.gossip import REACHABLE, Head, State
 from collective.identity import read_authority
 
 RIGHTS_SECONDS = 8.0  # how long after its end a grant may still let news through; pulls are judged entry by entry
-NEWS_BYTES = 128 * 1024  # read along with a feed that moved; more is not pushed anyway
-NEWS_ENTRIES = 256
+PUSH_BYTES = 128 * 1024  # read along with a feed that moved; more is not pushed anyway
+PUSH_ENTRIES = 256
 
 
 @dataclass(frozen=True)
@@ -105,8 +105,8 @@ def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[FeedAdvan
         after = before.seq if before is not None else 0
         entries: list[tuple[int, bytes]] = []
         same_epoch = before is None or before.epoch_id == head.epoch_id
-        if same_epoch and 0 < head.seq - after <= NEWS_ENTRIES:
-            raws = writer.entries_after(feed, after, max_bytes=NEWS_BYTES, max_entries=NEWS_ENTRIES)
+        if same_epoch and 0 < head.seq - after <= PUSH_ENTRIES:
+            raws = writer.entries_after(feed, after, max_bytes=PUSH_BYTES, max_entries=PUSH_ENTRIES)
             entries = list(enumerate(raws, after + 1))
         moved.append(FeedAdvance(feed, head, entries))
     return moved

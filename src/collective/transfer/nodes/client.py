@@ -116,7 +116,7 @@ class NodeCalls:
     @contextlib.asynccontextmanager
     async def _connected(self, node: NodeRecord) -> AsyncIterator[DataConnection]:
         """The node's connection, which stays open for the block also when it is replaced meanwhile."""
-        async with node.gate:
+        async with node.dial_lock:
             if node.connection is None or node.connection.is_closed:
                 node.connection = await dial_first(self._dial, node.address, node.places)
             connection = node.connection

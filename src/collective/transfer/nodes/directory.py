@@ -201,10 +201,10 @@ class NodeDirectory:
         self.when_full(needed_bytes)
         return Full(
             f"the storage of this home is full{self._except_draining()}: {format_shortfall(needed_bytes, free_bytes)}",
-            self._room_hint(),
+            self._free_space_hint(),
         )
 
-    def _room_hint(self) -> str:
+    def _free_space_hint(self) -> str:
         answering = [(node, node.status) for node in self.all() if node.status is not None]
         for node, status in answering:
             if status.lacks_inodes:

@@ -19,8 +19,8 @@ class NodeLimits:
     def __init__(
         self, parallel_uploads: int | None = None, parallel_downloads: int | None = None, cache_bytes: int | None = None
     ) -> None:
-        self.writing = _gate(parallel_uploads)
-        self.reading = _gate(parallel_downloads)
+        self.writing = _semaphore(parallel_uploads)
+        self.reading = _semaphore(parallel_downloads)
         self.limit_reads = parallel_downloads is not None or cache_bytes is not None
         """Whether reads must be reported to this object."""
         self._cache_bytes = cache_bytes
@@ -42,5 +42,5 @@ class NodeLimits:
         return leaving
 
 
-def _gate(limit: int | None) -> AbstractAsyncContextManager[None]:
+def _semaphore(limit: int | None) -> AbstractAsyncContextManager[None]:
     return nullcontext() if limit is None else asyncio.Semaphore(limit)

@@ -35,7 +35,7 @@ class NodeRecord:
     status: lane_pb2.NodeStatusReply | None = None
     missing: frozenset[bytes] = frozenset()  # ids of chunks it set aside as broken and does not have again
     reads_many_layouts: bool = False  # of one ticket
-    gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+    dial_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     instance_id: bytes | None = None  # in its last status

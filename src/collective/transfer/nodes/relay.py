@@ -73,7 +73,7 @@ class RelayService:
     disks: DiskReader | None = None
     """Of the nodes on this machine: what lies there is read without a call to the node."""
     relayed_bytes: int = 0
-    _gates: dict[str | tuple[str, str], asyncio.Semaphore] = field(  # by member, or by member and node
+    _slots: dict[str | tuple[str, str], asyncio.Semaphore] = field(  # by member, or by member and node
         default_factory=lambda: defaultdict(lambda: asyncio.Semaphore(RANGES_PER_MEMBER))
     )
     _turn: int = 0
@@ -104,7 +104,7 @@ class RelayService:
         if self._own_disk is None or request.check or node.status is None:
             return None
         run = request.chunk_id, size, request.first_segment, request.segment_count
-        async with self._gates[member, node.address.local_part]:
+        async with self._slots[member, node.address.local_part]:
             found = await self._own_disk.read_of(node.address.local_part, run, buffer, hashes=request.with_hashes)
         if found:
             self.relayed_bytes += len(found[1])
@@ -121,7 +121,7 @@ class RelayService:
         if size is None:
             raise no_such_chunk()
         count = -(-run_bytes(size, request.first_segment, request.segment_count) // ENCRYPTED_SEGMENT_BYTES)
-        async with self._gates[member]:
+        async with self._slots[member]:
             for start in range(0, count, PART_SEGMENTS):
                 part = lane_pb2.ReadRequest(
                     chunk_id=request.chunk_id,
@@ -136,7 +136,7 @@ class RelayService:
     async def read_beginnings(self, member: str, wanted: Sequence[ChunkPrefix]) -> list[tuple[bytes, bytes]]:
         """The hash lists and encrypted segments, for a member that may read them; empty for what cannot be had."""
         asked = [(one.chunk.id or b"", encrypted_size(one.chunk.size_bytes), one.segments) for one in wanted]
-        async with self._gates[member]:
+        async with self._slots[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
             if self._own_disk is not None:
                 found = await self._own_disk.read_beginnings([one.node.address.local_part for one in wanted], asked)
@@ -173,7 +173,7 @@ class RelayService:
 
         async def ask(node: NodeRecord) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
             try:
-                async with self._gates[member, node.address.local_part]:
+                async with self._slots[member, node.address.local_part]:
                     self._turn += 1
                     connection = await self.connections.get(node.location(), self._turn)
                     answer, got = await READ.ask_into(connection, request, BUSY_DISK_SECONDS, buffer)

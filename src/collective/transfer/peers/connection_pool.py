@@ -50,7 +50,7 @@ class _Pooled:
     renew_seconds: float = RENEW_PROXIED_SECONDS
 
     @property
-    def carries(self) -> bool:
+    def is_usable(self) -> bool:
         return not self.connection.is_closed and not self.connection.is_silent
 
 
@@ -67,7 +67,7 @@ class ConnectionPool:
         self._dial_locks: dict[Key, asyncio.Lock] = {}
         # (node, place) -> until, why
         self._failed = BoundedMap[tuple[str, str], tuple[float, CollectiveError]](FAILURES_KEPT)
-        self._improving = TasksByKey[str, None]()  # by node: dials a better path
+        self._failing_back = TasksByKey[str, None]()  # by node: dials a better path
         self._opening = TasksByKey[Key, DataConnection | CollectiveError]()  # in the background
         self._tasks = Tasks()  # that overtake or close data connections
 
@@ -77,16 +77,16 @@ class ConnectionPool:
         pooled = self._current.get(key)
         if pooled is not None and self._paths.to_address(node.address).is_blocked(pooled.place):
             pooled.connection.abort(Unreachable("this path is out of use for a test"))
-        if pooled is not None and pooled.carries:
-            self._improve(key, pooled)
+        if pooled is not None and pooled.is_usable:
+            self._fail_back(key, pooled)
             return pooled.connection
         if self._failed and self.is_last_resort(node.address):
             self.forgive(node.address)
         async with self._dial_locks.setdefault(key, asyncio.Lock()):
             pooled, spare = self._current.get(key), self._spares.get(key)
-            if pooled is not None and pooled.carries:
+            if pooled is not None and pooled.is_usable:
                 return pooled.connection
-            if spare is not None and not spare.carries:
+            if spare is not None and not spare.is_usable:
                 self._retire(self._spares.pop(key))
                 spare = None
             if pooled is not None and not pooled.connection.is_closed:
@@ -117,7 +117,7 @@ class ConnectionPool:
 
     def why_relayed(self, node: control_pb2.NodeLocation, turn: int = 0) -> CollectiveError | None:
         """Why the node was not reached, if its coordinator can relay. It is dialled again in the background."""
-        reason = self._why_not(node.address, node.lane_addresses) if self._relay_for(node) else None
+        reason = self._last_failure(node.address, node.lane_addresses) if self._relay_for(node) else None
         if reason and not all(self.rests(node.address, place) for place in node.lane_addresses):
             key = (node.address, turn % CONNECTIONS_PER_NODE)
             self._opening.start(key, partial(self._open, key, lambda: node.lane_addresses))
@@ -139,15 +139,15 @@ class ConnectionPool:
 
     def _relay_for(self, node: control_pb2.NodeLocation) -> PeerPaths | None:
         """The paths to the node's coordinator, if one of them works and none to the node is known to."""
-        ways = self._paths.to_address(node.address)
-        coordinator = f"coord@{ways.peer.domain}"
+        peer_paths = self._paths.to_address(node.address)
+        coordinator = f"coord@{peer_paths.peer.domain}"
         relay = self._paths.to_address(coordinator)
-        return relay if not ways.in_use and (relay.in_use or self.opened(coordinator)) else None
+        return relay if not peer_paths.in_use and (relay.in_use or self.opened(coordinator)) else None
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
         pooled = self._current.get((address, 0))
-        return pooled.connection if pooled is not None and pooled.carries else None
+        return pooled.connection if pooled is not None and pooled.is_usable else None
 
     def received_bytes(self, peer: str) -> int:
         """Over the present connections to a component, or to all components of a member."""
@@ -172,8 +172,8 @@ class ConnectionPool:
         while dialling goes on in the background. Raises: as `get`."""
         key = (address, turn % CONNECTIONS_PER_NODE)
         pooled = self._current.get(key)
-        if pooled is not None and pooled.carries and not self._paths.to_address(address).is_blocked(pooled.place):
-            self._improve(key, pooled)
+        if pooled is not None and pooled.is_usable and not self._paths.to_address(address).is_blocked(pooled.place):
+            self._fail_back(key, pooled)
             return pooled.connection
         opening = self._opening.start(key, partial(self._open, key, places))
         await asyncio.wait({opening}, timeout=patience_seconds)
@@ -191,9 +191,9 @@ class ConnectionPool:
 
     def answered(self, address: str, turn: int, connection: DataConnection) -> None:
         """A call was answered: its path works, even if another connection on it has failed."""
-        pooled, ways = self._current.get((address, turn)), self._paths.to_address(address)
-        if pooled is not None and pooled.connection is connection and not ways.in_use:
-            ways.answered(pooled.place)
+        pooled, peer_paths = self._current.get((address, turn)), self._paths.to_address(address)
+        if pooled is not None and pooled.connection is connection and not peer_paths.in_use:
+            peer_paths.answered(pooled.place)
 
     def is_last_resort(self, address: str) -> bool:
         """See `PathTable`."""
@@ -206,7 +206,7 @@ class ConnectionPool:
 
     async def close(self) -> None:
         await self._opening.cancel()
-        await self._improving.cancel()
+        await self._failing_back.cancel()
         await self._tasks.cancel()
         await asyncio.gather(
             *(pooled.connection.close() for pooled in (*self._current.values(), *self._spares.values()))
@@ -219,26 +219,26 @@ class ConnectionPool:
     async def _dial_first(self, node: control_pb2.NodeLocation, silent: str = "") -> _Pooled:
         """At whichever place answers first, one apart. The place that is `silent` comes after other hosts: a router
         may have forgotten that connection alone. Raises: Unreachable, Refused."""
-        ways = self._paths.to_address(node.address)
-        address, places = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
-        if silent and not ways.is_indirect(silent):  # each host before the second port of any
+        peer_paths = self._paths.to_address(node.address)
+        address, places = peer_paths.peer, peer_paths.order(node.lane_addresses[:PLACES_PER_NODE])
+        if silent and not peer_paths.is_indirect(silent):  # each host before the second port of any
             hosts = [host_of(place) for place in (silent, *places)]
             tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
-            places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
+            places.sort(key=lambda place: (True, False) if peer_paths.is_indirect(place) else (False, tried[place]))
         due = [place for place in places if self.rests(node.address, place) is None]
         if not due:
             nowhere = Unreachable(f"{address} reported no address for data connections")
-            raise self._why_not(node.address, places) or nowhere
+            raise self._last_failure(node.address, places) or nowhere
 
-        def let_go(pooled: _Pooled) -> None:
+        def discard(pooled: _Pooled) -> None:
             pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
         try:
-            return await first_to_succeed([partial(self._dial_at, address, place) for place in due], let_go)
+            return await first_to_succeed([partial(self._dial_at, address, place) for place in due], discard)
         except Unreachable as error:
-            raise self._why_not(node.address, places) or error from None
+            raise self._last_failure(node.address, places) or error from None
 
-    def _why_not(self, address: str, places: Sequence[str]) -> CollectiveError | None:
+    def _last_failure(self, address: str, places: Sequence[str]) -> CollectiveError | None:
         """Why the first of these places failed last, direct ones first: that no other home could help says little."""
         noted = (
             self._failed.get((address, place))
@@ -293,36 +293,36 @@ class ConnectionPool:
 
     # ------------------------------------------------------------ back to an earlier path
 
-    def _improve(self, key: Key, pooled: _Pooled) -> None:
+    def _fail_back(self, key: Key, pooled: _Pooled) -> None:
         """While data flow: try the earlier paths that are due, and move to the one that is in use by now."""
         node = key[0]
-        ways = self._paths.to_address(node)
+        peer_paths = self._paths.to_address(node)
         if (spare := self._spares.pop(key, None)) is not None:
-            if ways.faltered(pooled.place) and spare.carries:
-                ways.answered(spare.place)
+            if peer_paths.faltered(pooled.place) and spare.is_usable:
+                peer_paths.answered(spare.place)
                 self._replace(key, spare)
                 return
             self._retire(spare)
-        if node in self._improving:
+        if node in self._failing_back:
             return
-        if ways.in_use not in ("", pooled.place):
-            self._improving.start(node, partial(self._move, key, pooled, ways.in_use))
-        elif (due := ways.due()) is not None:
-            self._improving.start(node, partial(self._try, key, due))
+        if peer_paths.in_use not in ("", pooled.place):
+            self._failing_back.start(node, partial(self._move, key, pooled, peer_paths.in_use))
+        elif (due := peer_paths.due()) is not None:
+            self._failing_back.start(node, partial(self._probe_path, key, due))
         elif pooled.renew_at <= self._clock.monotonic():
             pooled.renew_seconds *= 2
             pooled.renew_at = self._clock.monotonic() + pooled.renew_seconds
-            self._improving.start(node, partial(self._move, key, pooled, pooled.place))
+            self._failing_back.start(node, partial(self._move, key, pooled, pooled.place))
 
-    async def _try(self, key: Key, place: str) -> None:
+    async def _probe_path(self, key: Key, place: str) -> None:
         """Dial an earlier path, and use the connection if the path has answered often enough."""
-        ways = self._paths.to_address(key[0])
+        peer_paths = self._paths.to_address(key[0])
         try:
-            pooled = await self._dial_at(ways.peer, place)
+            pooled = await self._dial_at(peer_paths.peer, place)
         except CollectiveError:
-            ways.tried(place, None)
+            peer_paths.tried(place, None)
             return
-        if ways.tried(place, pooled.connection.round_trip_seconds or pooled.connect_seconds):
+        if peer_paths.tried(place, pooled.connection.round_trip_seconds or pooled.connect_seconds):
             self._replace(key, pooled)
         else:
             self._retire(pooled, at_once=True)
@@ -330,12 +330,12 @@ class ConnectionPool:
     async def _move(self, key: Key, old: _Pooled, place: str) -> None:
         """Replace a connection with one at that place; when that fails the old one stays in use. At the same place it
         is a renewal: the coordinator behind the local proxy takes the best path that works by now."""
-        ways = self._paths.to_address(key[0])
+        peer_paths = self._paths.to_address(key[0])
         try:
-            new = await self._dial_at(ways.peer, place)
+            new = await self._dial_at(peer_paths.peer, place)
         except CollectiveError:
             if place != old.place:
-                ways.failed(place)
+                peer_paths.failed(place)
             return
         if place == old.place:
             new.renew_at, new.renew_seconds = old.renew_at, old.renew_seconds

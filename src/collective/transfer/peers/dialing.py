@@ -29,7 +29,7 @@ async def dial_first(dial: Dial, address: FederatedAddress, places: Sequence[str
     if not places:
         raise Unreachable(f"{address} reported no address for data connections")
 
-    def let_go(connection: DataConnection) -> None:
+    def discard(connection: DataConnection) -> None:
         connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
-    return await first_to_succeed([partial(dial, address, place) for place in places], let_go)
+    return await first_to_succeed([partial(dial, address, place) for place in places], discard)

@@ -65,12 +65,12 @@ class NatTraversal:
     clock: Clock
 
     def __post_init__(self) -> None:
-        self._rests = defaultdict[_Key, Backoff](partial(Backoff, FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))
+        self._backoffs = defaultdict[_Key, Backoff](partial(Backoff, FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))
         self._reasons: dict[_Key, str] = {}  # of the rests
         self._skips = defaultdict[_Key, Backoff](partial(Backoff, FIRST_PAUSE_SECONDS, LAST_SKIP_SECONDS))
         self._punching = Counter[_Key]()  # attempts under way
         self.connector.add("waiting", lambda peer, place: self.server.open(peer.domain, _port(place)))
-        self.connector.add("both-dial", self._both_dial)
+        self.connector.add("both-dial", self._punched)
         self.connector.add("forwarded", self._forwarded)
         self.connector.add(LOCAL_PROXY, self._best)
 
@@ -93,14 +93,14 @@ class NatTraversal:
         attempts = [partial(self.connector.open, peer, f"{kind}/{port}") for kind in KINDS]
         return await first_to_succeed(attempts, socket.socket.close)
 
-    async def _both_dial(self, peer: FederatedAddress, place: str) -> socket.socket:
+    async def _punched(self, peer: FederatedAddress, place: str) -> socket.socket:
         _port(place)  # nothing is noted of a place that is none
         key = peer.domain, place
         if self._is_skipped(key):
             raise Unreachable("both homes dialled, and did not meet soon")
         self._punching[key] += 1
         try:
-            opened = await self._unless_resting(self._punch_hole, peer, place)
+            opened = await self._with_backoff(self._punch_hole, peer, place)
         finally:
             self._punching[key] -= 1
         self._skips.pop(key, None)
@@ -129,35 +129,37 @@ class NatTraversal:
     async def _forwarded(self, peer: FederatedAddress, place: str) -> socket.socket:
         punch = peer.domain, f"both-dial/{place.partition('/')[2]}"
         try:
-            opened = await self._unless_resting(self.client.forward_to, peer, place)
+            opened = await self._with_backoff(self.client.forward_to, peer, place)
         except CollectiveError:
             self._skips.pop(punch, None)
             raise
         with closing_on_error(opened):
-            if not self._is_skipped(punch) and not self._is_resting(punch):
+            if not self._is_skipped(punch) and not self._is_backing_off(punch):
                 await asyncio.sleep(HEAD_START_SECONDS)
                 if self._punching[punch] and not self._is_skipped(punch):
                     self._skips[punch].begin(self.clock.monotonic())
         return opened
 
-    async def _unless_resting(self, ask: Ask, peer: FederatedAddress, place: str) -> socket.socket:
+    async def _with_backoff(self, ask: Ask, peer: FederatedAddress, place: str) -> socket.socket:
         """Ask other homes for a connection, unless they failed to open one a moment ago."""
         key, port = (peer.domain, place), _port(place)
-        if self._is_resting(key):
+        if self._is_backing_off(key):
             raise Unreachable(self._reasons[key])
         try:
             opened = await ask(peer.domain, port)
         except CollectiveError as error:
-            if not self._is_resting(key):  # attempts that fail together count once
-                self._rests[key].begin(self.clock.monotonic())
+            if not self._is_backing_off(key):  # attempts that fail together count once
+                self._backoffs[key].begin(self.clock.monotonic())
                 self._reasons[key] = error.message
             raise
-        self._rests.pop(key, None)
+        self._backoffs.pop(key, None)
         return opened
 
-    def _is_resting(self, key: _Key) -> bool:
+    def _is_backing_off(self, key: _Key) -> bool:
         """A rest ends early with a new reverse connection, and when the member is back."""
-        return not self._rests[key].is_over(self.clock.monotonic(), (self.client.made, bool(self.connections(key[0]))))
+        return not self._backoffs[key].is_over(
+            self.clock.monotonic(), (self.client.made, bool(self.connections(key[0])))
+        )
 
     def _is_skipped(self, key: _Key) -> bool:
         return not self._skips[key].is_over(self.clock.monotonic(), self.client.made)

@@ -115,20 +115,20 @@ class PathReportService:
 
     async def _member(self, domain: str, *, measure: bool) -> control_pb2.MemberPaths:
         paths, by_place = self.coordinators.paths, self.coordinators.places(domain)
-        ways = paths.to(FederatedAddress("coord", domain))
-        usable = ways.order(list(by_place))[:MAX_SHOWN]
+        peer_paths = paths.to(FederatedAddress("coord", domain))
+        usable = peer_paths.order(list(by_place))[:MAX_SHOWN]
         reasons: dict[str, str] = {}
         if measure:
             trying = []
             for place in usable:
                 trying.append(asyncio.create_task(self._try(domain, place, by_place[place].grpc)))
-                if not ways.in_use:  # the order decides which is used, not the latency
+                if not peer_paths.in_use:  # the order decides which is used, not the latency
                     await asyncio.wait(trying[-1:], timeout=STAGGER_SECONDS)
             reasons = dict(zip(usable, await asyncio.gather(*trying), strict=True))
         used = self.coordinators.reached_at(domain)
         shown = [
             _shown(view, end, reasons.get(view.path.place, ""), in_use=used in (end.lane, end.grpc))
-            for view in ways.view()
+            for view in peer_paths.view()
             if (end := by_place.get(view.path.place)) is not None
         ]
         blocked = frozenset(paths.blocked(domain))

@@ -78,7 +78,7 @@ class ReverseClient:
     clock: Clock
     observer: Observer
     _connections: dict[str, _Reverse] = field(default_factory=dict)
-    _tended: set[str] = field(default_factory=set)  # members whose connection is being dialled, or kept
+    _maintained: set[str] = field(default_factory=set)  # members whose connection is being dialled, or kept
     _pauses: dict[str, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(2.0, 120.0)))  # by member
     _opened: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
@@ -117,8 +117,8 @@ class ReverseClient:
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
-                    if places and is_due and member not in self._tended and len(self._connections) < MOST_SERVERS:
-                        self._tended.add(member)
+                    if places and is_due and member not in self._maintained and len(self._connections) < MOST_SERVERS:
+                        self._maintained.add(member)
                         self._pauses[member].begin(now + CALL_SECONDS)
                         self._tasks.start(self._wait_at(member, places))
                 self._look.clear()
@@ -248,7 +248,7 @@ class ReverseClient:
         except CollectiveError as error:
             self.observer.debug("line.none", member=member, reason=error.message)
         finally:
-            self._tended.discard(member)
+            self._maintained.discard(member)
             self._connections.pop(member, None)
             if reverse is not None:
                 reverse.connection.abort(Unreachable("this home does not wait there any more"))
@@ -279,7 +279,7 @@ class ReverseClient:
         """Dial the address from which the call comes, while the caller dials this home. Raises: Refused, Full,
         Unreachable."""
         member, own_port = caller.peer.member_domain, free_port()
-        self._check_room(member, request.port)
+        self._check_limits(member, request.port)
         place = public_place(parse_host_port(caller.seen_address)[0], request.source_port)
         self._end_when_punched(member, partial(punch_hole, own_port, *place), request.port)
         return lane_pb2.PunchReply(source_port=own_port)
@@ -301,10 +301,10 @@ class ReverseClient:
         reverse = self._connections.get(member)
         if reverse is None or reverse.connection is not caller.connection:
             raise Refused("this home does not wait here")
-        self._check_room(member, port)
+        self._check_limits(member, port)
         return reverse
 
-    def _check_room(self, member: str, port: Port) -> None:
+    def _check_limits(self, member: str, port: Port) -> None:
         if port not in ADOPTED and port not in self.ports:
             raise Refused("a connection ends at this home's own ports alone")
         if self._opened[member] >= CONNECTIONS_PER_MEMBER or len(self._tasks) >= MOST_TASKS:

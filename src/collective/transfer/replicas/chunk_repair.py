@@ -39,7 +39,7 @@ from collective.transfer.replicas.forwarding import HOLDERS_AT_ONCE, RemoteCopie
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
 LOOK_SECONDS = 1.0  # between two looks at the idle queues while others are served
-TOGETHER_SECONDS = 10.0  # the files fetched within it share a journal entry; then the window opens anew
+BATCH_SECONDS = 10.0  # the files fetched within it share a journal entry; then the window opens anew
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
 RETRY_SECONDS = (1.0, 60.0)  # the first and the longest pause before a sample
 COUNT_PAUSE_FACTOR = 50  # the lost versions are counted again after so many times as long as that took, at least
@@ -100,13 +100,13 @@ class ChunkRepair:
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
-    _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
+    _file_locks: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
     _reserved_bytes: int = 0  # that the fetches under way have yet to store
     _passes: dict[str, _Pass] = field(default_factory=dict)  # each holder's last; "" for versions without one
-    _lengths: dict[str, int] = field(default_factory=dict)  # of the queues that are not empty
+    _queue_lengths: dict[str, int] = field(default_factory=dict)  # of the queues that are not empty
     _silent: Set[str] = frozenset()  # members that cannot send what they wrote
     _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(HOLDERS_AT_ONCE))
-    _taken: set[Version] = field(default_factory=set)  # by a queue, until they are stated
+    _in_progress: set[Version] = field(default_factory=set)  # by a queue, until they are stated
     _count_pause: Backoff = field(default_factory=Backoff)
     _counted_at: object = None  # the catalogue's change counter, and who was away
 
@@ -121,7 +121,7 @@ class ChunkRepair:
         try:
             while not self.catalog.writer.own_feed_is_unverified():  # else nothing can be stated
                 await self._count(now)
-                for holder in sorted(self._lengths.keys() - serving.keys()):
+                for holder in sorted(self._queue_lengths.keys() - serving.keys()):
                     serving[holder] = asyncio.create_task(self._serve(holder, now))
                 if serving:
                     await asyncio.wait(serving.values(), timeout=LOOK_SECONDS)
@@ -138,9 +138,11 @@ class ChunkRepair:
         state, began = (self.catalog.reader.change_counter(), frozenset(self.away)), self.catalog.clock.monotonic()
         if state != self._counted_at and self._count_pause.is_over(now):
             self._silent = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
-            self._lengths = await asyncio.to_thread(holdings.count_lost_by_holder, self.catalog.writer, self._silent)
+            self._queue_lengths = await asyncio.to_thread(
+                holdings.count_lost_by_holder, self.catalog.writer, self._silent
+            )
             self._counted_at = state
-            if self._lengths:
+            if self._queue_lengths:
                 self._count_pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
             else:
                 self.reasons.clear()
@@ -149,33 +151,33 @@ class ChunkRepair:
     async def _serve(self, holder: str, now: float) -> None:
         """Make a pass if the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
         writer, began = self.catalog.writer, self.catalog.clock.monotonic()
-        last, losses = self._passes.setdefault(holder, _Pass()), (self.losses.statements, self._lengths[holder])
+        last, losses = self._passes.setdefault(holder, _Pass()), (self.losses.statements, self._queue_lengths[holder])
         if not last.pause.is_over(now, (losses, frozenset(self.present))):
             return
         last.pause.begin(now)
         if not last.rest.is_over(now, (losses, missing_pages.pages_wanted(self.catalog.reader))):
-            await self._make_some_whole(_Pass(), untried := last.samples.copy())
+            await self._repair_batch(_Pass(), untried := last.samples.copy())
             last.samples.rotate(len(untried))
             if all(holdings.is_missing_here(writer, sample) for sample in last.samples):
                 return
         current, lost = _Pass(last.rest, last.pause), holdings.versions_lost(writer, holder, self._silent)
         while portion := await asyncio.to_thread(deque, itertools.islice(lost, holdings.LOST_PER_QUERY)):
             while portion:
-                await self._make_some_whole(current, portion)
+                await self._repair_batch(current, portion)
         self._passes[holder], ended = current, now + self.catalog.clock.monotonic() - began
         current.rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
 
-    async def _make_some_whole(self, current: _Pass, versions: deque[Version]) -> None:
+    async def _repair_batch(self, current: _Pass, versions: deque[Version]) -> None:
         """Take and fetch versions for a moment."""
         clock, earlier = self.catalog.clock, list(self.reasons)
 
         def due() -> Iterator[tuple[Version, int]]:
             began = clock.monotonic()
-            while versions and clock.monotonic() - began < TOGETHER_SECONDS:
+            while versions and clock.monotonic() - began < BATCH_SECONDS:
                 version = versions.popleft()  # the list may be days old
-                if version not in self._taken and holdings.is_missing_here(self.catalog.writer, version):
-                    self._taken.add(version)
-                    taken.callback(self._taken.remove, version)
+                if version not in self._in_progress and holdings.is_missing_here(self.catalog.writer, version):
+                    self._in_progress.add(version)
+                    taken.callback(self._in_progress.remove, version)
                     yield version, self.catalog.reader.layout(*version).size_bytes
 
         def fetch(version: Version, needing: contextlib.AsyncExitStack) -> Awaitable[int]:
@@ -213,7 +215,9 @@ class ChunkRepair:
         ids = [id_ for id_, _ in chunks]
         await needing.enter_async_context(self.guard.needing(ids))
         needing.enter_context(self.losses.watching(version))
-        async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
+        async with self._file_locks.setdefault(
+            b"".join(ids[:1]), asyncio.Lock()
+        ):  # duplicates of a file are fetched once
             if lacking := await self.losses.lacking(chunks):
                 holders = self.remote.sources(version, self.remote.holders(version)) if absent else []
                 if holders and absent >= set(holders):

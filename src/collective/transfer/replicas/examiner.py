@@ -92,7 +92,7 @@ class Examiner:
     _pauses: dict[tuple[str, Version], _Pause] = field(default_factory=dict)  # new copies that were not shown yet
     _silences: dict[str, _Pause] = field(default_factory=dict)  # members that gave no answer
     _search_at: dict[str, float] = field(default_factory=dict)  # member -> when its unproven copies may be read again
-    _unaided: Counter[tuple[str, bytes]] = field(default_factory=Counter)  # shown by (member, DataStore) itself
+    _shown_unaided: Counter[tuple[str, bytes]] = field(default_factory=Counter)  # shown by (member, DataStore) itself
     _examinations: dict[str, Examination] = field(default_factory=dict)
     _busy: TasksByKey[tuple[str, str], None] = field(default_factory=TasksByKey)
 
@@ -108,20 +108,20 @@ class Examiner:
             if domain in self._silences and self._silences[domain].until > now:
                 continue
             if domain in unproven and now >= self._search_at.get(domain, now):
-                self._busy.start((domain, "new"), partial(self._guarded, domain, self._prove_new))
+                self._busy.start((domain, "new"), partial(self._logging_errors, domain, self._prove_new))
             if domain in self._examinations or questions_due(examined[domain].asked_until, self.catalog.clock.wall()):
-                self._busy.start((domain, "daily"), partial(self._guarded, domain, self._examine))
+                self._busy.start((domain, "daily"), partial(self._logging_errors, domain, self._examine))
 
-    async def _guarded(self, domain: str, work: Callable[[str], Coroutine[None, None, None]]) -> None:
+    async def _logging_errors(self, domain: str, work: Callable[[str], Coroutine[None, None, None]]) -> None:
         try:
             await work(domain)
         except CollectiveError as error:
             self.catalog.observer.warning("questions.failed", member=domain, reason=error.message)
             if not error.is_local:  # else this home's own disk is to blame
                 with suppress(Full, Misconfigured):
-                    await self._fell_silent(domain)
+                    await self._note_silence(domain)
 
-    async def _fell_silent(self, domain: str) -> None:
+    async def _note_silence(self, domain: str) -> None:
         """It answers calls, and gives no bytes. After as long as a home may be away it holds nothing that counts.
 
         Time in which one of the two homes is off neither counts nor ends the silence.
@@ -178,7 +178,7 @@ class Examiner:
             answers = await self._ask_new(domain, questions, {one.version for one in due if one.missed_at is not None})
             await self._note_new(domain, answers)
             if set(answers.values()) == {ChallengeResult.SILENCE}:
-                await self._fell_silent(domain)
+                await self._note_silence(domain)
                 return
             if len(found) < PROVEN_AT_ONCE:
                 return
@@ -190,10 +190,10 @@ class Examiner:
         """The answers about copies. Of those that were never `missed` a sample speaks for the others when all of it is
         shown, or most of it was fetched elsewhere for the answer."""
         answers = dict.fromkeys(questions, ChallengeResult.SHOWN)
-        gate = asyncio.Semaphore(ASKED_AT_ONCE)
+        slots = asyncio.Semaphore(ASKED_AT_ONCE)
 
         async def ask(question: Challenge) -> None:
-            async with gate:
+            async with slots:
                 answers[question] = await self._ask_watched(domain, question, question.version in missed)
 
         def is_new(version: Version) -> bool:
@@ -226,7 +226,7 @@ class Examiner:
         ticket that it did not have before. One from before is no reproach to a copy that was never missing: media
         servers read a new file before their own home has it."""
         source = domain, question.version[0]
-        if self._unaided[source] >= WATCHED:
+        if self._shown_unaided[source] >= WATCHED:
             return await self._ask(domain, question)
         reads_already = await self._may_have_borrowed(domain, question.version)
         answer = await self._ask(domain, question)
@@ -237,7 +237,7 @@ class Examiner:
             return ChallengeResult.BORROWED if is_suspect else ChallengeResult.SHOWN
         if await self._may_have_borrowed(domain, question.version):
             return ChallengeResult.BORROWED
-        self._unaided[source] += 1
+        self._shown_unaided[source] += 1
         return ChallengeResult.SHOWN
 
     async def _note_new(self, domain: str, answers: Mapping[Challenge, ChallengeResult]) -> None:
@@ -288,7 +288,7 @@ class Examiner:
             if examination.note(question, answer, self.catalog.clock.monotonic()):
                 await self._note_missing(domain, [(question.version, question.place)])
             if answer is ChallengeResult.SILENCE:
-                await self._fell_silent(domain)
+                await self._note_silence(domain)
                 return
             await self._answered(domain)
             await asyncio.sleep(REST_SECONDS)
@@ -356,12 +356,12 @@ class Examiner:
             hash_bytes, got = await holder.read(id_, page_index, page, segment, 1, buffer, hashes=True)
             hashes = bytes(buffer[:hash_bytes])
             wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
-            is_it = chunk_id(hashes) == id_ and hash_segments(buffer[hash_bytes:got]) == wanted
+            matches = chunk_id(hashes) == id_ and hash_segments(buffer[hash_bytes:got]) == wanted
         except (NotFound, Corrupt):
             return ChallengeResult.MISSING
         except CollectiveError:
             return ChallengeResult.SILENCE
-        return ChallengeResult.SHOWN if is_it else ChallengeResult.MISSING
+        return ChallengeResult.SHOWN if matches else ChallengeResult.MISSING
 
     async def _segment_at(self, domain: str, question: Challenge) -> tuple[int, bytes, bytes, int] | None:
         """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. A page that is not here

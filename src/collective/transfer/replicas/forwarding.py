@@ -66,7 +66,7 @@ class Forwarded(NamedTuple):
         return sum(size for _, size in self.chunks)
 
 
-class _Line(NamedTuple):
+class _Throughput(NamedTuple):
     """What a holder's last read showed."""
 
     speed: float  # in bytes per second
@@ -99,7 +99,7 @@ class RemoteCopies:
     present: Set[str] = frozenset()  # members that answer now
     away: Set[str] = frozenset()  # members known not to answer
     uplink: Uplink = field(default_factory=Uplink)
-    _lines: dict[tuple[str, int], _Line] = field(default_factory=dict)  # by member and size class
+    _throughputs: dict[tuple[str, int], _Throughput] = field(default_factory=dict)  # by member and size class
     _reading: Counter[str] = field(default_factory=Counter)  # by member: reads under way
 
     def holders(self, version: Version) -> list[str]:
@@ -152,8 +152,8 @@ class RemoteCopies:
         """Read a chunk, from the beginning again after a failure; who sent it, or none when all have failed."""
         first, total, senders = 0, math.ceil(len(chunk.encrypted) / ENCRYPTED_SEGMENT_BYTES), list[Holder]()
         while first < total and (able := [one for one in holders if one not in chunk.failures]):
-            lines = {one: self._line(one.domain, chunk, whole) for one in (able if striped else senders or able)}
-            stripes = self._stripes(lines, total - first, HOLDERS_AT_ONCE if striped else 1)
+            rates = {one: self._available(one.domain, chunk, whole) for one in (able if striped else senders or able)}
+            stripes = self._stripes(rates, total - first, HOLDERS_AT_ONCE if striped else 1)
             *starts, first = accumulate(stripes.values(), initial=first)
             self._reading.update(one.domain for one in stripes)
             try:
@@ -165,24 +165,24 @@ class RemoteCopies:
                 first, senders = 0, []
         return senders
 
-    def _stripes(self, lines: dict[Holder, _Line], left: int, most_holders: int) -> Counter[Holder]:
+    def _stripes(self, rates: dict[Holder, _Throughput], left: int, most_holders: int) -> Counter[Holder]:
         """Who is to send how many of the segments that are left: each goes to the holder that has it here first."""
-        best, *others = sorted(lines, key=lambda one: -lines[one].speed)
+        best, *others = sorted(rates, key=lambda one: -rates[one].speed)
         busy = {*+self._reading, best.domain}
-        idle = [one for one in others if lines[one].speed > LAST_RESORT and one.domain in self.present - busy]
-        chosen = [best, *idle[: max(0, most_holders - len(busy))]] if lines[best].speed <= FAST_SPEED else [best]
-        arrivals = [((n + 1) / lines[one].speed, one) for one in chosen for n in range(min(left, lines[one].segments))]
+        idle = [one for one in others if rates[one].speed > LAST_RESORT and one.domain in self.present - busy]
+        chosen = [best, *idle[: max(0, most_holders - len(busy))]] if rates[best].speed <= FAST_SPEED else [best]
+        arrivals = [((n + 1) / rates[one].speed, one) for one in chosen for n in range(min(left, rates[one].segments))]
         count = math.ceil(left / math.ceil(left / len(arrivals)))  # a short last read would measure the round trip
         return Counter(one for _, one in sorted(arrivals, key=lambda arrival: arrival[0])[:count])
 
-    def _line(self, domain: str, chunk: _Chunk, whole: list[str]) -> _Line:
+    def _available(self, domain: str, chunk: _Chunk, whole: list[str]) -> _Throughput:
         """What one more read would get of a holder's line."""
-        line, sharing = self._lines.get((domain, chunk.size_class)), self._reading[domain] + 1
-        if line is None or self.catalog.clock.monotonic() >= line.valid_until:
+        measured, sharing = self._throughputs.get((domain, chunk.size_class)), self._reading[domain] + 1
+        if measured is None or self.catalog.clock.monotonic() >= measured.valid_until:
             # It is measured with one read. Until then, and until it is heard after a start, the least busy comes first.
-            line = _Line(FAST_SPEED if sharing == 1 and domain in self.present else 1.0)
-        speed = line.speed if domain in whole and domain not in self.away else min(line.speed, LAST_RESORT)
-        return _Line(speed / sharing, max(line.segments // sharing, min(line.segments, FIRST_SEGMENTS)))
+            measured = _Throughput(FAST_SPEED if sharing == 1 and domain in self.present else 1.0)
+        speed = measured.speed if domain in whole and domain not in self.away else min(measured.speed, LAST_RESORT)
+        return _Throughput(speed / sharing, max(measured.segments // sharing, min(measured.segments, FIRST_SEGMENTS)))
 
     async def _read(self, chunk: _Chunk, holder: Holder, first: int, count: int) -> None:
         """Read segments and measure the holder's line by them. A short answer shows in the chunk's hash."""
@@ -200,12 +200,12 @@ class RemoteCopies:
         now, sharing = self.catalog.clock.monotonic(), min(sharing, self._reading[holder.domain])
         segments = max(1, int(sharing * count * READ_SECONDS / max(now - began, READ_SECONDS / MOST_GROWTH)))
         speed = sharing * len(part) / max(now - began, 1e-6)
-        self._lines[holder.domain, chunk.size_class] = _Line(speed, segments, now + SPEED_KEPT_SECONDS)
+        self._throughputs[holder.domain, chunk.size_class] = _Throughput(speed, segments, now + SPEED_KEPT_SECONDS)
 
     def _failed(self, holder: Holder, chunk: _Chunk, error: CollectiveError) -> None:
         chunk.failures[holder] = f"{holder.domain}: {error.message}"
         until = self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
-        self._lines[holder.domain, chunk.size_class] = _Line(FAILED, valid_until=until)
+        self._throughputs[holder.domain, chunk.size_class] = _Throughput(FAILED, valid_until=until)
 
     def may_send(self, version: Version, member: str) -> bool:
         """Whether a version that does not count as held here can be had for a member from another home."""
@@ -224,7 +224,7 @@ class RemoteCopies:
         reading: list[asyncio.Task[dict[bytes, memoryview] | None]] = []
         try:
             there = await client.present(distinct(chunk for file in files for chunk in file.chunks))
-            batches = self._verified_batches(list(_without(files, there)))
+            batches = self._verified_batches(list(_deduplicated(files, there)))
             batch = await anext(batches, None)
             while batch:
                 reading.append(asyncio.ensure_future(anext(batches, None)))
@@ -309,7 +309,7 @@ def _verified_copy(id_: bytes, encrypted: memoryview) -> memoryview:
     return memoryview(bytes(encrypted))
 
 
-def _without(files: Sequence[Forwarded], there: Set[bytes]) -> Iterator[Forwarded]:
+def _deduplicated(files: Sequence[Forwarded], there: Set[bytes]) -> Iterator[Forwarded]:
     """The files with only those chunks that are neither there nor in an earlier file."""
     seen = set(there)
     for file in files:

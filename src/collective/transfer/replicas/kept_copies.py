@@ -29,7 +29,7 @@ from collective.transfer.time_slices import by_count
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
-TOGETHER_FILES, TOGETHER_BYTES = 1024, 32 * MIB  # share an entry, which every home keeps
+BATCH_FILES, BATCH_BYTES = 1024, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 PINS_SECONDS = 2.0  # between two looks at the pins during a download
 SEARCH_SECONDS = 60.0  # at least, between two searches for new files during a download
@@ -91,7 +91,7 @@ class KeptCopies:
         ends_at = clock() + max(SEARCH_SECONDS, self._search_pause.until - now)
         for one, versions in sorted(lacking, key=lambda pair: sum(size for _, size in pair[1])):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
-            for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
+            for part in by_size(due, lambda version: version[1], BATCH_BYTES, BATCH_FILES):
                 if (began := clock()) >= ends_at:
                     self.pins_changed.set()
                     return

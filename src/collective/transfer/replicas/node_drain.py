@@ -157,7 +157,7 @@ class NodeDrain:
         except UnreadableChunks:
             if len(chunks) == 1:
                 raise
-            return set().union(*await _singly(chunks, lambda one: self.move(node, one, others, target)))
+            return set().union(*await _one_by_one(chunks, lambda one: self.move(node, one, others, target)))
         if target is None or target in staying:
             await self._copy(node, [*left.items()], target)
         return {id_ for id_, _ in chunks} - left.keys()
@@ -205,7 +205,7 @@ class NodeDrain:
             await self.nodes.client.push(node, request)
         except (Corrupt, NotFound, Misconfigured, Full, Unreachable) as error:
             if len(chunks) > 1:
-                await _singly(chunks, lambda one: self._copy(node, one, wanted))
+                await _one_by_one(chunks, lambda one: self._copy(node, one, wanted))
                 return
             check = lane_pb2.ReadRequest(chunk_id=chunks[0][0], segment_count=1, check=True)
             try:
@@ -226,7 +226,7 @@ class NodeDrain:
         raise Unreachable("no other storage node answers and takes data", "start, repair or add one")
 
 
-async def _singly(chunks: Chunks, step: Callable[[Chunks], Awaitable[_Result]]) -> list[_Result]:
+async def _one_by_one(chunks: Chunks, step: Callable[[Chunks], Awaitable[_Result]]) -> list[_Result]:
     """Repeat for each chunk a step that failed for all together. Raises: UnreadableChunks after the last; Unreachable
     if the store failed for each of a whole portion."""
     results, failures = [], []

@@ -83,7 +83,7 @@ class Overflow:
         stores = [
             store for store in self.catalog.reader.own_datastores() if store.readable and overflow.overflows(store)
         ]
-        await self._send_off({store.feed_id for store in stores})
+        await self._evict_shown({store.feed_id for store in stores})
         if lacking > 0 and stores and now >= self._look_at:
             self._look_at, began = now + LOOK_SECONDS, self.catalog.clock.monotonic()
             lacking -= await asyncio.to_thread(self._coming_bytes, stores)
@@ -143,7 +143,7 @@ class Overflow:
             standing = self.catalog.reader.placed_members(store_id, version_id)
             author = next(iter(self.catalog.reader.layout(store_id, version_id).members), self.catalog.own_domain)
             chosen = self.choose(replace(store, replicas=store.replicas + 1), version_id, size_bytes, author)
-            others = self._takers((store_id, version_id), dict.fromkeys([*standing, *chosen]), full)
+            others = self._able_to_hold((store_id, version_id), dict.fromkeys([*standing, *chosen]), full)
             if len(others) < store.replicas:
                 self.stuck[store_id] = store.replicas
                 continue
@@ -157,7 +157,7 @@ class Overflow:
     def _others(self, members: Iterable[str]) -> list[str]:
         return [one for one in members if one != self.catalog.own_domain]
 
-    def _takers(self, version: Version, members: Iterable[str], full: Set[str]) -> list[str]:
+    def _able_to_hold(self, version: Version, members: Iterable[str], full: Set[str]) -> list[str]:
         """Those of these other homes that are there, and hold a version or have room for it."""
         there = [one for one in self._others(members) if one in self.in_step()]
         held = self.catalog.reader.holders(*version) if not full.isdisjoint(there) else ()
@@ -171,7 +171,7 @@ class Overflow:
         there = [one for one in self._others(placed) if holds(self.catalog.writer, version, one, in_step)]
         return there[:replicas] if len(there) >= replicas and self.catalog.own_domain in placed else []
 
-    async def _send_off(self, stores: Set[bytes]) -> None:
+    async def _evict_shown(self, stores: Set[bytes]) -> None:
         """Have those files of these DataStores leave that the others hold and show."""
         gone, now, full = 0, self.catalog.clock.monotonic(), members_without_room(self.catalog.reader)
         self._awaited = {version_id: until for version_id, until in self._awaited.items() if version_id in self.leaving}
@@ -181,7 +181,7 @@ class Overflow:
             if store_id not in stores or not is_wanted_at(self.catalog.writer, version, self.catalog.own_domain):
                 del self.leaving[version_id]  # it may stay, or was removed
                 continue
-            takers = self._takers(version, placed, full)
+            takers = self._able_to_hold(version, placed, full)
             if len(takers) >= self.catalog.reader.store(store_id).replicas:
                 self._awaited.pop(version_id, None)
             elif not takers or now >= self._awaited.setdefault(version_id, now + AWAITED_SECONDS):
@@ -190,7 +190,7 @@ class Overflow:
             if not (holders := self._holders(version)):
                 continue  # it is on its way
             if all([await self.shows(one, version) for one in holders]):
-                await self.catalog.write(partial(self._leave, version, holders))
+                await self.catalog.write(partial(self._evict, version, holders))
                 gone += size_bytes
             else:
                 self._not_shown[version_id] = self.catalog.clock.monotonic() + NOT_SHOWN_SECONDS
@@ -200,6 +200,6 @@ class Overflow:
             self.catalog.notifier.notify()
             self.free()
 
-    def _leave(self, version: Version, shown: Sequence[str]) -> None:
+    def _evict(self, version: Version, shown: Sequence[str]) -> None:
         if self._holders(version) == shown and not self.catalog.writer.is_unverified(version[0]):
             overflow.leave(self.catalog.writer, version, shown)

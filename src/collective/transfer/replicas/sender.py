@@ -48,9 +48,9 @@ from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_BYTES = 16 * MIB  # up to here versions go together …
-TOGETHER_BYTES = 64 * MIB  # … up to so many bytes: a second at 500 Mbit/s, two minutes at 5
+BATCH_BYTES = 64 * MIB  # … up to so many bytes: a second at 500 Mbit/s, two minutes at 5
 MANY_COPIES = 64  # small ones that wait: a folder is being stored, and what follows within …
-GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
+LINGER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
 STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
 ROUNDS_PER_MEMBER = 3  # of all its workers: on a thin line, more connections would outlast their tickets
@@ -110,19 +110,19 @@ class _Worker:
     turn: int = 0  # start-time fair queuing: the virtual time, in bytes …
     next_turns: dict[bytes, int] = field(default_factory=dict)  # … and that of each DataStore's next version
     under_way: set[int] = field(default_factory=set)  # numbers of the copies in its present rounds
-    after: dict[bytes, int] = field(default_factory=dict)  # by DataStore
+    cursors: dict[bytes, int] = field(default_factory=dict)  # by DataStore
     begun_at: float = 0.0
     own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
     logged_at: float = 0.0
     bytes_per_second: float = FIRST_BYTES_PER_SECOND  # of its last push
     relays_until: dict[str, float] = field(default_factory=dict)  # by own node
     retries: int = 0  # rounds since the list had its turn
-    silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
+    member_backoff: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
     too_large: dict[int, bytes] = field(default_factory=dict)  # the ids of those that found no room, by number
     has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
-    deferred: deque[int] = field(default_factory=deque)  # numbers of third and further copies, up to `after`
+    deferred: deque[int] = field(default_factory=deque)  # numbers of third and further copies, up to `cursors`
     rounds: TokenBucket = field(default_factory=lambda: TokenBucket(STREAM_SECONDS, BURST_ROUNDS))
 
     @property
@@ -137,13 +137,13 @@ class _Worker:
             elif is_backup == self.backups:
                 yield (store_id, 0, SMALL_BYTES) if self.small else (store_id, SMALL_BYTES + 1, BACKUP_BYTES)
 
-    def take(self, taken: Sequence[MissingCopy]) -> None:
+    def advance(self, taken: Sequence[MissingCopy]) -> None:
         """Advance the positions past a round, and charge each DataStore its bytes, with a minimum for each version."""
-        least_bytes = TOGETHER_BYTES // COPIES_PER_CALL
+        least_bytes = BATCH_BYTES // COPIES_PER_CALL
         for store_id, (*of_store,) in groupby(taken, key=lambda missing: missing.store_id):
             self.turn = max(self.turn, self.next_turns.get(store_id, 0))
             self.next_turns[store_id] = self.turn + sum(max(one.size_bytes, least_bytes) for one in of_store)
-            self.after[store_id] = of_store[-1].number
+            self.cursors[store_id] = of_store[-1].number
 
     def restart_if_due(self, now: float) -> None:
         """Begin the list anew. Refused versions keep their pauses, unless one was taken: the cause may be gone."""
@@ -151,7 +151,7 @@ class _Worker:
             self.waiting = sorted(
                 (now if self.has_recovered else pause.until, number) for number, pause in self.pauses.items()
             )
-            self.after, self.begun_at, self.has_recovered = {}, now, False
+            self.cursors, self.begun_at, self.has_recovered = {}, now, False
 
     def postpone(self, number: int, now: float) -> None:
         pause = self.pauses.setdefault(number, _backoff(len(self.pauses) // self.per_round))
@@ -185,7 +185,7 @@ class ReplicaSender:
     _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by (member, small, backups)
     _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
     _slots: dict[str, asyncio.Semaphore] = field(default_factory=dict)  # by member, for its rounds
-    _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
+    _offer_in_full: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version), at the next attempt
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
@@ -206,7 +206,7 @@ class ReplicaSender:
             for key in product([member], (True, False), (True, False)):
                 worker = self._workers.get(key) or self._workers.setdefault(key, _Worker(*key))
                 worker.stores = stores
-                is_ready = key not in self._busy and worker.silence.is_over(now, member in self.present)
+                is_ready = key not in self._busy and worker.member_backoff.is_over(now, member in self.present)
                 if is_ready and (worker.waiting or any(worker.lists())):
                     self._busy.start(key, partial(self._work, worker))
 
@@ -233,10 +233,10 @@ class ReplicaSender:
         member = worker.member
         try:
             if (room_bytes := self.own_room_bytes()) < worker.own_room_bytes / 2:
-                worker.after = {}  # what was passed over until it arrives here is to be forwarded instead
+                worker.cursors = {}  # what was passed over until it arrives here is to be forwarded instead
             worker.own_room_bytes = room_bytes
             worker.restart_if_due(self.catalog.clock.monotonic())
-            if not worker.after:
+            if not worker.cursors:
                 worker.deferred.clear()
             await self._send_list(worker, with_deferred=False)
             if worker.deferred:
@@ -249,7 +249,7 @@ class ReplicaSender:
                 await self._finish(member)
         except Exception as error:
             reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
-            worker.silence.begin(self.catalog.clock.monotonic())
+            worker.member_backoff.begin(self.catalog.clock.monotonic())
             self._failed(member, reason)
         finally:
             worker.bytes_per_second = min(worker.bytes_per_second, RESTED_BYTES_PER_SECOND)
@@ -273,7 +273,7 @@ class ReplicaSender:
         lost = await asyncio.to_thread(holdings.lost_before_copied, self.catalog.writer, member, INTERRUPTED_COPIES)
         asked = self._asked_about[member] = self._asked_about.get(member, set()) & {one.number for one in lost}
         for some in by_count([one for one in lost if one.number not in asked], COPIES_PER_CALL):
-            for copies in _together(self._readable(member, some, lambda missing, reason: None)):
+            for copies in _batches(self._load_copies(member, some, lambda missing, reason: None)):
                 with suppress(NotFound, Refused):
                     await self.coordinators.call(member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
                 asked.update(copy.missing.number for copy in copies)
@@ -311,7 +311,7 @@ class ReplicaSender:
     async def _begin_round(self, worker: _Worker, with_deferred: bool) -> asyncio.Task[None] | None:
         """None at the end of the list."""
         if worker.small:
-            await self._gather(worker)
+            await self._linger(worker)
         found = await asyncio.to_thread(self._next, worker)
         # the whole list of an absent member would be read before each attempt
         may_defer = bool(found) and not worker.retries and worker.member not in self.reasons
@@ -324,11 +324,11 @@ class ReplicaSender:
         found = [missing for missing in found if missing.number in numbers]
         worker.under_way |= numbers
         try:
-            copies = self._readable(worker.member, found, partial(self._postpone, worker))
-            for together in _together(self._second_copies(worker, found, copies) if may_defer else copies):
+            copies = self._load_copies(worker.member, found, partial(self._postpone, worker))
+            for batch in _batches(self._defer_third_copies(worker, found, copies) if may_defer else copies):
                 async with self._slots.setdefault(worker.member, asyncio.Semaphore(ROUNDS_PER_MEMBER)):
-                    if await self._deliver(worker, together):
-                        worker.silence.reset()
+                    if await self._deliver(worker, batch):
+                        worker.member_backoff.reset()
         except Exception:
             postponed = {number for _, number in worker.waiting}
             for missing in found:  # first, when the member answers
@@ -338,7 +338,9 @@ class ReplicaSender:
         finally:
             worker.under_way -= numbers
 
-    def _second_copies(self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]) -> Iterator[_Copy]:
+    def _defer_third_copies(
+        self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]
+    ) -> Iterator[_Copy]:
         """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
         reader, version_ids = self.catalog.reader, [missing.version_id for missing in found]
         held_twice = {
@@ -365,20 +367,20 @@ class ReplicaSender:
                 return sorted(taken, key=lambda missing: missing.store_id)
         return []
 
-    async def _gather(self, worker: _Worker) -> None:
+    async def _linger(self, worker: _Worker) -> None:
         """Wait for more small versions where the lists end with fewer than a round takes, and more are likely."""
         waiting = await asyncio.to_thread(self._peek, worker)
         if not 0 < len(waiting) < COPIES_PER_CALL or _one_round(waiting) != waiting:
             return
         if len(waiting) >= MANY_COPIES:
-            await asyncio.sleep(GATHER_SECONDS)
+            await asyncio.sleep(LINGER_SECONDS)
         elif seconds := worker.rounds.wait_seconds(self.catalog.clock.monotonic()):
             await is_set_within(self.awaited, seconds)
         worker.rounds.take(self.catalog.clock.monotonic())
 
     def _next(self, worker: _Worker) -> list[MissingCopy]:
         """What is offered again, else what follows in the list; none at its end."""
-        if worker.retries >= RETRIES_IN_A_ROW and (found := self._following(worker)):
+        if worker.retries >= RETRIES_IN_A_ROW and (found := self._take_from_lists(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
             found = missing_copies_numbered(self.catalog.writer, worker.member, [*due], worker.own_room_bytes)
@@ -391,13 +393,13 @@ class ReplicaSender:
                 for missing in found[len(taken) :]:
                     heapq.heappush(worker.waiting, (due[missing.number], missing.number))
                 return sorted(taken, key=lambda missing: missing.store_id)
-        return self._following(worker)
+        return self._take_from_lists(worker)
 
-    def _following(self, worker: _Worker) -> list[MissingCopy]:
+    def _take_from_lists(self, worker: _Worker) -> list[MissingCopy]:
         """Take the next round off the lists."""
         worker.retries = 0
         taken = _one_round(self._peek(worker))
-        worker.take(taken)
+        worker.advance(taken)
         return taken
 
     def _peek(self, worker: _Worker) -> list[MissingCopy]:
@@ -407,10 +409,10 @@ class ReplicaSender:
         upcoming: list[MissingCopy] = []
         for store_id, least, greatest in worker.lists():
             while len(upcoming) < worker.per_round:
-                after = worker.after.get(store_id, 0)
+                after = worker.cursors.get(store_id, 0)
                 found, end = listed(store_id, after, worker.per_round, least, greatest, worker.own_room_bytes)
                 new = [missing for missing in found if missing.number not in worker.pauses]
-                worker.after[store_id] = new[0].number - 1 if new else end
+                worker.cursors[store_id] = new[0].number - 1 if new else end
                 upcoming += new
                 if new or not found:
                     break
@@ -432,7 +434,7 @@ class ReplicaSender:
             worker.logged_at = now
             self._failed(worker.member, reason, missing.version_id)
 
-    def _readable(
+    def _load_copies(
         self, member: str, found: Sequence[MissingCopy], on_unreadable: Callable[[MissingCopy, str], None]
     ) -> Iterator[_Copy]:
         """Those whose pages are here; `on_unreadable` gets each of the others, with the reason."""
@@ -452,9 +454,10 @@ class ReplicaSender:
                 pages, key_pages = [known[name] for name in layout.pages], [known[name] for name in layout.key_pages]
                 chunks = chunks_of_pages(pages)
                 lacking = sum(size for _, size in chunks)
-                if lacking > SMALL_BYTES and (member, missing.version_id) not in self._whole:
+                if lacking > SMALL_BYTES and (member, missing.version_id) not in self._offer_in_full:
                     lacking = self._lacking_bytes(member, missing, layout, pages)
-                self._whole.discard((member, missing.version_id))  # once: there may be room for what changed alone
+                # once only: the member may have space for just the changed chunks
+                self._offer_in_full.discard((member, missing.version_id))
                 yield _Copy(missing, layout.layout_hash, pages, key_pages, chunks, lacking)
             except (Corrupt, NotFound) as error:
                 on_unreadable(missing, error.message)
@@ -544,7 +547,7 @@ class ReplicaSender:
             except Unreachable:
                 raise
             except CollectiveError:  # perhaps earlier contents lack chunks there
-                self._whole.update((member, copy.missing.version_id) for copy in taken)
+                self._offer_in_full.update((member, copy.missing.version_id) for copy in taken)
                 raise
             refused |= _refused(taken, completed.answers)
         return refused
@@ -716,13 +719,13 @@ class _Push:
 
 
 def _one_round(found: Iterable[MissingCopy]) -> list[MissingCopy]:
-    return next(by_size(found, lambda missing: missing.size_bytes, TOGETHER_BYTES), [])
+    return next(by_size(found, lambda missing: missing.size_bytes, BATCH_BYTES), [])
 
 
-def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
+def _batches(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
     """Runs of one DataStore that go in one round."""
     for _, of_store in groupby(copies, key=lambda copy: copy.missing.store_id):
-        yield from by_size(of_store, lambda copy: sum(size for _, size in copy.chunks), TOGETHER_BYTES)
+        yield from by_size(of_store, lambda copy: sum(size for _, size in copy.chunks), BATCH_BYTES)
 
 
 def _chunks_of(copies: Sequence[_Copy]) -> Chunks:

@@ -63,7 +63,7 @@ from collective.wire import feed_pb2, submit_pb2
 Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
-FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
+PERMANENT_ERRORS = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
 """(store id, chunks as (id, encrypted size)) -> the ids that own nodes have."""
@@ -131,19 +131,19 @@ class CommitService:
         if not here and not compare_and_set:
             queued = await self.enqueue(store, operations, session=session, can_upload_again=can_upload_again)
             return await queued.reply()
-        sound, malformed = self._sort_out(operations, self.catalog.own_domain)
+        valid, malformed = self._validate(operations, self.catalog.own_domain)
         async with (
-            self._with_chunks(store_id, sound, can_upload_again) as chunk_ids,
-            self._changing(session, store, sound, compare_and_set=compare_and_set),
+            self._with_chunks(store_id, valid, can_upload_again) as chunk_ids,
+            self._changing(session, store, valid, compare_and_set=compare_and_set),
         ):
             if here:
                 commit = partial(self._commit, store_id, actor_domain=store.owner, compare_and_set=compare_and_set)
-                reply = await self.outbox_sender.send_independent(store_id, sound, commit)
+                reply = await self.outbox_sender.send_independent(store_id, valid, commit)
                 if not compare_and_set:
-                    await self._keep_refused(store_id, sound, reply)
+                    await self._keep_refused(store_id, valid, reply)
             else:
                 try:
-                    reply = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)
+                    reply = await self.outbox_sender.send_compare_and_set(store, valid, shown=shown)
                 except BaseException:
                     self.guard.keep_on(chunk_ids)  # the owner may have committed it all the same
                     raise
@@ -180,14 +180,16 @@ class CommitService:
     def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
         """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
         MissingChunks when the writer can send one of these chunks again, or this home has deleted one."""
-        new = (one for one in operations if one.pages and not (one.content_discarded or self._has_taken(store_id, one)))
+        new = (
+            one for one in operations if one.pages and not (one.content_discarded or self._is_accepted(store_id, one))
+        )
         lost = [one.operation.id.random for one in new if not missing.isdisjoint(dict(chunks_of_pages(one.pages)))]
         if lost or deleted_among(self.catalog.writer, missing):
             chunks_are = format_count(len(missing), "chunk is", "chunks are")
             message = f"{chunks_are} not on this home's nodes any more, or on one that is away"
             raise MissingChunks(message, SEND_AGAIN, lost)
 
-    def _has_taken(self, store_id: bytes, change: Change) -> bool:
+    def _is_accepted(self, store_id: bytes, change: Change) -> bool:
         """Whether a content is committed or queued already. A second upload of it would be a conflict with itself."""
         try:
             self.catalog.reader.layout(store_id, change.layout.version_id)
@@ -217,12 +219,12 @@ class CommitService:
 
         Raises: Refused, Full, Conflict (chunks of a content are gone).
         """
-        sound, malformed = self._sort_out(operations, self.catalog.own_domain)
+        valid, malformed = self._validate(operations, self.catalog.own_domain)
         async with (
-            self._with_chunks(store.feed_id, sound, can_upload_again),
-            self._changing(session, store, sound, compare_and_set=False),
+            self._with_chunks(store.feed_id, valid, can_upload_again),
+            self._changing(session, store, valid, compare_and_set=False),
         ):
-            return await self.outbox_sender.enqueue(store, sound, malformed)
+            return await self.outbox_sender.enqueue(store, valid, malformed)
 
     @asynccontextmanager
     async def _changing(
@@ -253,11 +255,11 @@ class CommitService:
         store = self.catalog.reader.store(request.store_id)
         if store.owner != self.catalog.own_domain:
             raise Refused(f"{self.catalog.own_domain} does not own this DataStore", f"send it to {store.owner}")
-        sound, malformed = self._sort_out(request.operations, member)
+        valid, malformed = self._validate(request.operations, member)
         # no mount's lease is recalled for changes that will be refused, wherever they are meant for
-        touching = within_rights(self.catalog.writer, store, sound, member, self.catalog.clock.wall())
+        touching = within_rights(self.catalog.writer, store, valid, member, self.catalog.clock.wall())
         async with self._changing(None, store, touching, compare_and_set=request.exact):
-            reply = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
+            reply = await self._commit(store.feed_id, valid, member, compare_and_set=request.exact)
         return with_refusals(reply, malformed)
 
     async def _commit_own(self, store: DataStore, operations: Sequence[Change], compare_and_set: bool) -> Reply:
@@ -267,11 +269,11 @@ class CommitService:
         async with self._changing(None, store, operations, compare_and_set=False):
             return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
 
-    def _sort_out(self, operations: Sequence[Change], writer: str) -> tuple[list[Change], Malformed]:
+    def _validate(self, operations: Sequence[Change], writer: str) -> tuple[list[Change], Malformed]:
         """The well-formed operations, and by index the outcomes of the others."""
         if len(operations) > OPERATIONS_PER_SUBMIT:
             raise Refused(f"{len(operations)} operations in one call", f"send up to {OPERATIONS_PER_SUBMIT}")
-        sound: list[Change] = []
+        valid: list[Change] = []
         outcomes: Malformed = {}
         for index, change in enumerate(operations):
             try:
@@ -280,8 +282,8 @@ class CommitService:
                 self.catalog.observer.warning("submit.malformed", writer=writer, reason=error.message)
                 outcomes[index] = refusal(error)
             else:
-                sound.append(change)
-        return sound, outcomes
+                valid.append(change)
+        return valid, outcomes
 
     # ------------------------------------------------------------ committing
 
@@ -343,10 +345,10 @@ class CommitService:
         async def write(operations: Sequence[Change]) -> Reply | CollectiveError:
             try:
                 return await self._write_entry(store_id, operations, batch)
-            except FOR_GOOD as error:
+            except PERMANENT_ERRORS as error:
                 if batch.compare_and_set:
-                    raise self._known(error, batch) from None
-                return self._known(error, batch)
+                    raise self._reportable(error, batch) from None
+                return self._reportable(error, batch)
 
         try:
             if batch.failures:
@@ -361,7 +363,7 @@ class CommitService:
             if not batch.done.done():
                 batch.done.set_exception(error)
 
-    async def _write_entry(self, store_id: bytes, operations: Sequence[Change], like: _Batch) -> Reply:
+    async def _write_entry(self, store_id: bytes, operations: Sequence[Change], first: _Batch) -> Reply:
         """Commit all of it in one transaction, or nothing. Raises what the catalogue raises."""
 
         def commit() -> tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]:
@@ -370,9 +372,9 @@ class CommitService:
                     self.catalog.writer,
                     store_id,
                     operations,
-                    actor_domain=like.actor_domain,
+                    actor_domain=first.actor_domain,
                     now=self.catalog.clock.wall(),
-                    compare_and_set=like.compare_and_set,
+                    compare_and_set=first.compare_and_set,
                     choose_members=self.choose_members,
                     reserved=reserved,
                 )
@@ -384,14 +386,14 @@ class CommitService:
         if position is not None:
             self.catalog.observer.debug(
                 "change.committed",
-                member=like.actor_domain,
+                member=first.actor_domain,
                 feed=store_id.hex()[:8],
                 seq=position.seq,
                 changes=short_ids(operations),
             )
         return Reply(outcomes=outcomes, position=position)
 
-    def _known(self, error: Exception, batch: _Batch) -> CollectiveError:
+    def _reportable(self, error: Exception, batch: _Batch) -> CollectiveError:
         """The error as a CollectiveError; unexpected ones are reported, and tell other members nothing."""
         if isinstance(error, CollectiveError):
             return error if batch.actor_domain == self.catalog.own_domain else error.for_others()

@@ -40,7 +40,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 LIST_NAMES = 1000
 MAX_NAMES = 50_000  # the coordinator changes nothing else meanwhile: half a minute
-MOST_LOOKS = 8  # for files that come while mounts hand in what they changed
+MAX_SCANS = 8  # for files that come while mounts hand in what they changed
 WRITING_SECONDS = 600.0  # a file that was not closed, and has not changed for so long, has lost its writer
 
 
@@ -67,16 +67,16 @@ class FolderToDataStore:
         store, folder = _folder_at(self.catalog.writer, request.path)
         tree = self.catalog.reader.tree
         place = tree.place_of(folder.ino)
-        quiet: set[int] = set()  # what no mount changes from memory
+        recalled: set[int] = set()  # what no mount changes from memory
         found = {folder.number, *((tree.get(place[0]).number,) if place is not None else ())}
         async with AsyncExitStack() as changing:
-            for _ in range(MOST_LOOKS):
+            for _ in range(MAX_SCANS):
                 found |= await asyncio.to_thread(lambda: {child.number for _, _, child in _below(tree, folder)})
-                if found <= quiet:
+                if found <= recalled:
                     break
-                directories = {(store.feed_id, number) for number in found - quiet}
+                directories = {(store.feed_id, number) for number in found - recalled}
                 await changing.enter_async_context(self.leases.changing(None, directories, compare_and_set=True))
-                quiet |= found  # but for what mounts made there, and have handed in for this
+                recalled |= found  # but for what mounts made there, and have handed in for this
             else:
                 raise Conflict("files are being written in this folder", "try again when that is done")
             return await self.catalog.change(lambda writer: _Splitting(writer, request, self.actor, now).run())

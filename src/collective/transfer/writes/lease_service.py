@@ -237,12 +237,12 @@ class LeaseService:
         deadline = self._clock.monotonic() + _patience_seconds(request)
         while True:
             async with self.changing(None, (), compare_and_set=True):  # waits for those that are about to connect
-                asked, are_all = dict(self._connections), self.orphaned_journals.all_claimed
+                asked, all_claimed = dict(self._connections), self.orphaned_journals.all_claimed
                 reasons = await run_all(self._flush(*mount, request) for mount in asked.items())
-            if not are_all and self._clock.monotonic() < deadline:
+            if not all_claimed and self._clock.monotonic() < deadline:
                 await asyncio.sleep(RECONNECT_SECONDS)
             elif asked.keys() <= self._connections.keys():  # else a journal may have passed to another process
-                return next(filter(None, reasons), "" if are_all else _SILENT)
+                return next(filter(None, reasons), "" if all_claimed else _SILENT)
 
     async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
         """Passes over a mount that is too old to know the call, or was suspended while it rested."""
@@ -292,7 +292,7 @@ class LeaseService:
         deadline = self._clock.monotonic() + (COMPARE_AND_SET_WAIT_SECONDS if compare_and_set else TERM_SECONDS)
         while True:
             now = self._clock.monotonic()
-            held = self.table.in_the_way(session, touched, now)
+            held = self.table.held_by_others(session, touched, now)
             if not held:
                 return
             if now >= deadline:
@@ -349,7 +349,7 @@ class LeaseService:
         try:
             connection = self._connections.get(session)
             self.table.recall(session, directory)
-            if connection is not None and await self._ask_back(connection, session, directory):
+            if connection is not None and await self._send_recall(connection, session, directory):
                 self.table.give_up(session, directory)
                 return  # in the same step: the session may get the lease again in the next
             while self.table.holder(directory, self._clock.monotonic()) == session:
@@ -357,7 +357,7 @@ class LeaseService:
         finally:
             self._wake()
 
-    async def _ask_back(self, connection: DataConnection, session: int, directory: Directory) -> bool:
+    async def _send_recall(self, connection: DataConnection, session: int, directory: Directory) -> bool:
         """Recall the lease over the holder's connection; whether it was given up. A failed call closes that."""
         request = lane_pb2.RecallRequest(store_id=directory[0], inode=directory[1])
         call = asyncio.ensure_future(RECALL.ask(connection, request, RECALL_SECONDS))
@@ -384,7 +384,7 @@ class LeaseService:
         self.orphaned_journals.leave(session)
         self.look()  # before its leases are free
         now = self._clock.monotonic()
-        self.table.end(session, now, known_there=connection.was_closed_by_peer)
+        self.table.end(session, now, closed_by_mount=connection.was_closed_by_peer)
         self._unmark_if_idle(now)
         self._wake()
 

@@ -79,13 +79,13 @@ class LeaseTable:
 
     def renew(self, session: int, now: float) -> bool:
         """The session sent something: all of its leases hold for another term. False when it has lapsed."""
-        standing = self._sessions.get(session)
-        if standing is None or not standing.connected:
+        state = self._sessions.get(session)
+        if state is None or not state.connected:
             return False
-        if standing.expires <= now:
+        if state.expires <= now:
             self._lapse(session)
             return False
-        standing.expires = now + TERM_SECONDS
+        state.expires = now + TERM_SECONDS
         return True
 
     def rest(self, session: int, now: float) -> bool:
@@ -93,18 +93,18 @@ class LeaseTable:
         it has lapsed."""
         if not self.renew(session, now):
             return False
-        standing = self._sessions[session]
-        self._drop_leases(standing)
-        standing.expires = now + REST_TERM_SECONDS
+        state = self._sessions[session]
+        self._drop_leases(state)
+        state.expires = now + REST_TERM_SECONDS
         return True
 
-    def end(self, session: int, now: float, *, known_there: bool) -> None:
-        """The connection ended. `known_there`: by the mount's side, so that it counts on no lease any more."""
-        standing = self._sessions.get(session)
-        if standing is None:
+    def end(self, session: int, now: float, *, closed_by_mount: bool) -> None:
+        """The connection ended. `closed_by_mount`: by the mount's side, so that it counts on no lease any more."""
+        state = self._sessions.get(session)
+        if state is None:
             return
-        standing.connected = False
-        if known_there or standing.expires <= now:
+        state.connected = False
+        if closed_by_mount or state.expires <= now:
             self._lapse(session)
 
     # ------------------------------------------------------------ leases
@@ -122,7 +122,7 @@ class LeaseTable:
             return LeaseAnswer(False, retry_seconds=BUSY_RETRY_SECONDS)
         if holder is not None:
             return LeaseAnswer(False, recall=holder, retry_seconds=self.hold_left(directory, now))
-        self._give(session, directory, now)
+        self._grant(session, directory, now)
         return LeaseAnswer(True)
 
     @contextmanager
@@ -148,13 +148,13 @@ class LeaseTable:
         """A new directory or file is leased to its maker's session. Called before the creation is committed: no other
         process can know its number yet."""
         if self.lapses_in(session, now) and self.holder(directory, now) in (None, session):
-            self._give(session, directory, now)
+            self._grant(session, directory, now)
 
     def claim(self, session: int, directory: Directory, now: float) -> None:
         """The session has unsent changes of the directory, made before it connected. It gets the lease, unless another
         mount has it."""
         if self.renew(session, now) and self.holder(directory, now) is None:
-            self._give(session, directory, now)
+            self._grant(session, directory, now)
 
     def recall(self, session: int, directory: Directory) -> None:
         """The session is being asked to give the lease up."""
@@ -185,20 +185,20 @@ class LeaseTable:
 
     def lapses_in(self, session: int, now: float) -> float:
         """Seconds until the session has lost its leases if it sends nothing more."""
-        standing = self._sessions.get(session)
-        return max(0.0, standing.expires - now) if standing is not None else 0.0
+        state = self._sessions.get(session)
+        return max(0.0, state.expires - now) if state is not None else 0.0
 
     def over_limit(self, session: int) -> list[Directory]:
         """The oldest leases of a session that has too many; to be recalled."""
-        standing = self._sessions.get(session)
-        if standing is None or (excess := len(standing.held) - LEASES_PER_SESSION) <= 0:
+        state = self._sessions.get(session)
+        if state is None or (excess := len(state.held) - LEASES_PER_SESSION) <= 0:
             return []
-        return list(islice(standing.held, excess + LEASES_PER_SESSION // RECALLED_SHARE))
+        return list(islice(state.held, excess + LEASES_PER_SESSION // RECALLED_SHARE))
 
     def all_held(self, now: float) -> list[tuple[int, Directory]]:
         """Every lease that is out: (session, directory)."""
-        for session, standing in list(self._sessions.items()):
-            if standing.expires <= now:
+        for session, state in list(self._sessions.items()):
+            if state.expires <= now:
                 self._lapse(session)
         return [(session, directory) for directory, session in self._holders.items()]
 
@@ -215,25 +215,25 @@ class LeaseTable:
             if not self._busy[directory]:
                 del self._busy[directory]
 
-    def in_the_way(self, session: int | None, directories: Iterable[Directory], now: float) -> list[Directory]:
+    def held_by_others(self, session: int | None, directories: Iterable[Directory], now: float) -> list[Directory]:
         """The leases of other sessions on these directories. `session` None: a command's or another member's change."""
         return [directory for directory in directories if self.holder(directory, now) not in (None, session)]
 
     # ------------------------------------------------------------ inside
 
-    def _give(self, session: int, directory: Directory, now: float) -> None:
+    def _grant(self, session: int, directory: Directory, now: float) -> None:
         self._holders[directory] = session
         self._sessions[session].held[directory] = now
 
     def _lapse(self, session: int) -> None:
-        standing = self._sessions[session]
-        standing.expires = float("-inf")
-        self._drop_leases(standing)
-        if not standing.connected:
+        state = self._sessions[session]
+        state.expires = float("-inf")
+        self._drop_leases(state)
+        if not state.connected:
             del self._sessions[session]
 
-    def _drop_leases(self, standing: _Session) -> None:
-        for directory in standing.held:
+    def _drop_leases(self, state: _Session) -> None:
+        for directory in state.held:
             del self._holders[directory]
             self._recalled.discard(directory)
-        standing.held.clear()
+        state.held.clear()

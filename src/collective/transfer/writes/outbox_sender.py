@@ -57,9 +57,9 @@ LOOK_SECONDS = 0.25  # how often a pause looks whether the owner was met again
 
 @dataclass
 class _Queue:
-    """The queue of one DataStore. `gate` is held while something is being sent."""
+    """The queue of one DataStore. `lock` is held while something is being sent."""
 
-    gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     answered: bool = True  # the owner did, last time it was asked
     is_declined: bool = False  # the owner was reached, and has been unable to commit since
     life: int = 0  # what `reachable` returned last for the owner
@@ -123,7 +123,7 @@ class OutboxSender:
             if needless := await asyncio.to_thread(needless_changes, self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
         for store in stores:
-            if not self._queues[store.feed_id].gate.locked():  # else an answer of the earlier life may yet be noted
+            if not self._queues[store.feed_id].lock.locked():  # else an answer of the earlier life may yet be noted
                 await self._requeue_after_absence(store)
         for store_id in outbox.stores_with_work(self.catalog.writer):
             self._wake(store_id)
@@ -159,7 +159,7 @@ class OutboxSender:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
-        async with self._behind_the_queue(store):
+        async with self._after_queued_changes(store):
             if any(change.pages or change.key_pages for change in operations):
                 # the entry will state that the writer holds the version, with its pages
                 await self.catalog.change(outbox.keep_pages, operations)
@@ -198,13 +198,13 @@ class OutboxSender:
             self.catalog.observer.warning("forward.not_noted", reason=error.message)
 
     @asynccontextmanager
-    async def _behind_the_queue(self, store: DataStore) -> AsyncIterator[None]:
+    async def _after_queued_changes(self, store: DataStore) -> AsyncIterator[None]:
         """Hold the gate, as soon as nothing is queued before us. Raises: Unreachable."""
         queue = self._queues[store.feed_id]
         with suppress(TimeoutError):
             async with asyncio.timeout(COMPARE_AND_SET_SECONDS) as waiting:
                 while queue.answered or self.life(store):
-                    async with queue.gate:
+                    async with queue.lock:
                         await self._requeue_after_absence(store)
                         if not outbox.queued_batch(self.catalog.writer, store.feed_id, 1):
                             waiting.reschedule(None)  # the call has a timeout of its own
@@ -256,7 +256,7 @@ class OutboxSender:
 
     async def _forward_once(self, store_id: bytes, queue: _Queue) -> bool:
         """Send one call's worth; False when nothing waits. Raises: Unreachable and others that may pass."""
-        async with queue.gate:
+        async with queue.lock:
             store = self.catalog.reader.store(store_id)
             await self._requeue_after_absence(store)
             rows = outbox.queued_batch(self.catalog.writer, store_id, OPERATIONS_PER_CALL)
@@ -265,7 +265,7 @@ class OutboxSender:
             async for part, reply in in_halves(rows, partial(self._send_rows, store)):
                 if isinstance(reply, CollectiveError):
                     reply = Reply(outcomes=[refusal(reply)])
-                await self._write_down(store, part, reply, queue)
+                await self._store_outcomes(store, part, reply, queue)
             return True
 
     async def send_independent(
@@ -318,7 +318,7 @@ class OutboxSender:
             raise Unreachable(f"{store.owner} answered {len(reply.outcomes)} of {len(operations)} operations")
         return reply
 
-    async def _write_down(self, store: DataStore, rows: Sequence[QueuedRow], reply: Reply, queue: _Queue) -> None:
+    async def _store_outcomes(self, store: DataStore, rows: Sequence[QueuedRow], reply: Reply, queue: _Queue) -> None:
         """Store the owner's outcomes, and give them to the callers that wait."""
         numbers = [row.number for row in rows]
         await self.catalog.change(outbox.note_outcomes, numbers, reply.outcomes, now=self.catalog.clock.wall())
