@@ -218,7 +218,7 @@ class ControlService:
         ]
 
     def _active_grants(self) -> ActiveGrants:
-        """Those that count in this home's DataStores now."""
+        """The grants that are in effect in this home's DataStores."""
         return {
             (store.feed_id, grant.id): grant
             for store in live_datastores(self.catalog.writer)

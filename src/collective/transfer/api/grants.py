@@ -41,7 +41,8 @@ class GrantService:
     # ------------------------------------------------------------ for own people
 
     async def grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
-        """Grant in an own DataStore, or have another's owner record what is passed on."""
+        """Grant rights in an own DataStore, or ask another DataStore's owner to record rights that this member passes
+        on."""
         owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
             return await self._grant(caller, request)
@@ -101,7 +102,8 @@ class GrantService:
     # ------------------------------------------------------------ inside
 
     async def _check_reachable(self, owner: str) -> None:
-        """A call of its own: a change whose call fails may have been made. Raises: Unreachable, Refused."""
+        """Ping the owner first, so that the error can say that nothing was changed: a change whose call fails may have
+        been made. Raises: Unreachable, Refused."""
         try:
             await self.peers.call(owner, PING, control_pb2.PingRequest(), FORWARD_SECONDS)
         except Unreachable as error:
@@ -157,7 +159,7 @@ class GrantService:
         return control_pb2.GrantRightsReply(grant=granted, notes=notes)
 
     def _may_read(self, given: feed_pb2.Grant) -> bool:
-        """Whether all that a grant is for can be read by whom it is for, by this grant or by others."""
+        """Whether a grant's subject has READ, by any grant, in all DataStores that the grant covers."""
 
         def includes(other: feed_pb2.Grant) -> bool:
             if feed_pb2.READ not in other.rights or has_expired(other, self.catalog.clock.wall()):

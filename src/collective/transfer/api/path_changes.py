@@ -1,4 +1,4 @@
-"""Changes by path that a home's owner asks for, in every DataStore that the home may write to. Rows of `Control`.
+"""Handles the `Control` calls that change files by path, in every DataStore that this home may write to.
 
 The catalogue plans a request into operations; they are submitted like a mount's. A person waits for the answer, so
 changes of names are made as compare-and-set ones: what no longer fits is an error that says so. Files put into another
@@ -69,7 +69,7 @@ class PathChangeService:
     """Why no other home will take what is stored here."""
     may_answer: Callable[[str], bool] = lambda domain: False
     """Whether entries may arrive from a member; never in a command's own process."""
-    _synced: dict[bytes, tuple[int, bool]] = field(default_factory=dict)  # by feed: its owner's life, and the success
+    _synced: dict[bytes, tuple[int, bool]] = field(default_factory=dict)  # by feed: owner's incarnation, and success
     _counting: asyncio.Lock = field(default_factory=asyncio.Lock)  # concurrent uploads share one count for a quota
 
     # ------------------------------------------------------------ contents
@@ -105,7 +105,7 @@ class PathChangeService:
 
     async def _flush(self, request: control_pb2.FlushMountsRequest, *, required: bool = False) -> bool:
         """Whether this home's mounts have sent what they changed at these paths. A command would otherwise change a
-        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `required`."""
+        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if `required`."""
         await self.submit.outbox_sender.until_noted()
         try:
             return not await self.submit.leases.flush_mounts(request)
@@ -171,7 +171,7 @@ class PathChangeService:
             except _PartDone as missed:
                 if attempt == TRIES - 1 or not request.HasField("put_many"):
                     raise Conflict(missed.message, behind or missed.hint) from None
-                # planned again it is what is left of it: other operations, which need other ids
+                # the new plan covers only the rest: its operations differ, so they need other ids
                 request.id.random = blake3(request.id.random).digest(ID_BYTES)
         raise AssertionError("the loop ends by return or raise")
 
@@ -261,7 +261,8 @@ class PathChangeService:
         return reply
 
     async def _submit_parts(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
-        """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_apply_outcomes`."""
+        """Submit the parts in order as compare-and-set changes, and remove each from `left`. Raises: Unreachable, and
+        as `_apply_outcomes`."""
         while left:
             answer = await self.submit.submit(plan.store.feed_id, plan.changes[left[0]], compare_and_set=True)
             self._apply_outcomes(answer, reply)
@@ -322,16 +323,17 @@ class PathChangeService:
         return reply
 
     async def _sync_once(self, store: DataStore) -> DataStore:
-        """Wait briefly for another owner's entries, once after each start of either home: the owner never judges what
-        a plan finds done already, or copies from. Returns the DataStore as it is then."""
+        """Wait briefly for another owner's entries, once after each start of either home. A plan reads this home's
+        database, and the owner never checks what the plan skips as done already, or copies from. Returns the DataStore
+        as it is then."""
         if not store.readable or not self.may_answer(store.owner):
             return store
         await self._sync_feed(store.owner, store.feed_id, ENTRY_SECONDS, retries=False)
         return self.catalog.reader.store(store.feed_id)
 
     async def _sync_feed(self, owner: str, feed_id: bytes, timeout_seconds: float, *, retries: bool = True) -> bool:
-        """Whether this home has had all of a feed since the last start of either home. It waits for that once; if it
-        `retries`, also after a failure, provided the owner is reachable."""
+        """Whether this home has caught up with a feed since the last start of either home. The first call waits for
+        that. With `retries`, so does a call after a failure, if the owner is reachable."""
         reachable = self.submit.outbox_sender.reachable
         life, (known_life, is_synced) = reachable(owner), self._synced.get(feed_id, (None, False))
         if known_life is None or life not in (0, known_life) or (retries and life and not is_synced):
@@ -438,8 +440,8 @@ def _parts(plan: Plan) -> deque[slice]:
 
 
 def _mark_unconfirmed(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
-    """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
-    were refused, or it may lack entries: the owner may not have those files, and `put --move` must keep the source."""
+    """Set `staged` if the plan skipped files because they are here already. Called when this home has unsent or refused
+    changes, or may lack entries: the owner may not have those files, so `put --move` must keep the source."""
     files = files_of(request)
     operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)

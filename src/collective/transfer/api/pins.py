@@ -17,7 +17,7 @@ from collective.wire import control_pb2
 
 @dataclass(frozen=True)
 class PinService:
-    """`kept` has what is pinned fetched."""
+    """Stores pins; `kept` fetches the pinned files."""
 
     catalog: Catalog
     kept: KeptCopies

@@ -1,4 +1,4 @@
-"""The command that frees the space of a removed member's copies. A row of `Control`."""
+"""Handles the `Control` call that frees the space of a removed member's copies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands about removed files and about the library at earlier times. Rows of `Control`."""
+"""Handles the `Control` calls about removed files and about the library at earlier times."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class TrashService:
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
         """Own DataStores at and below a path, deleted ones too; and the one that it lies in, with the rest of the path.
 
-        Append-only ones are passed over, unless there is no other: then it is said why they cannot be emptied.
+        Append-only ones are skipped, unless there is no other: then the caller reports why it cannot be emptied.
         """
         whole = [store for store in self.catalog.reader.own_datastores() if path_covers(path, store.path)]
         if not whole and path == b"/":

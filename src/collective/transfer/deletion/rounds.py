@@ -54,7 +54,8 @@ REST_SECONDS = 0.02  # between two portions of some 10 ms: films go first
 
 @dataclass
 class Deletion:
-    """Both halves. `bases`: versions that contents in mounts' journals build on; None: that is not known of all."""
+    """Releases versions and deletes chunks. `bases` returns the versions that contents in mounts' journals build on;
+    None while that is not known for all journals."""
 
     catalog: Catalog
     nodes: NodeDirectory
@@ -97,7 +98,7 @@ class Deletion:
                 self.pause(error, now)
 
     def pause(self, error: CollectiveError, began: float) -> float:
-        """A round that began then had to stop; how many seconds until the next."""
+        """Back off after a round that began at `began` and had to stop. Returns the seconds until the next."""
         now = self.catalog.clock.monotonic()
         if error.message != self.stopped_by:
             self.catalog.observer.warning("deletion.stopped", reason=error.message)
@@ -118,7 +119,8 @@ class Deletion:
             self.long_uploads[:] = set(self.long_uploads).difference(ends)  # more may have begun meanwhile
 
     def _note_releases(self, now: float) -> None:
-        """Others release too what lies here: fewer versions are placed on this home then."""
+        """Schedule a round when fewer versions are assigned to this home than before, as after another owner's release;
+        and hourly while a node is nearly full."""
         here = copy_totals(self.catalog.reader, "feed_id", domain=self.catalog.own_domain)
         placed = sum(copies.versions for copies in here.values())
         if placed < self._placed or (self.is_full() and now - self._last_at >= LEAST_SECONDS):
@@ -126,12 +128,12 @@ class Deletion:
         self._placed = placed
 
     def _note_returns(self, now: float) -> None:
-        """The daily round may always come while an awaited member's home is off."""
+        """Schedule a round when an awaited member is back: its home may be off at every daily round."""
         if self._awaited and self._awaited & self.in_step():
             self._next_at = min(self._next_at, max(now + SETTLE_SECONDS, self._last_at + LEAST_SECONDS))
 
     def need_room(self) -> None:
-        """Something did not fit."""
+        """A write did not fit: count as full for an hour, and start a round."""
         if self.catalog.clock.monotonic() >= self._full_until:
             self._full_until = self.catalog.clock.monotonic() + LEAST_SECONDS
             self.soon()
@@ -209,9 +211,9 @@ class Deletion:
         return self.waits_for() or ([f"{self.stopped_by}; it is tried again within five minutes"] if had_begun else [])
 
     async def sweep(self) -> int:
-        """Delete what may go from this home's nodes; the encrypted bytes that came back.
+        """Delete the unneeded chunks that are due from this home's nodes. Returns the encrypted bytes freed.
 
-        Raises: Unreachable, NotFound, Corrupt, Refused, Conflict: something that must be known is not; nothing more is
+        Raises: Unreachable, NotFound, Corrupt, Refused, Conflict, when it cannot tell what is needed; nothing more is
         deleted then.
         """
         async with self._sweep_lock, self.guard.round():

@@ -58,7 +58,7 @@ from collective.wire.feed_pb2 import Position
 from collective.wire.gossip_pb2 import SignedGossip
 
 ANSWER_SECONDS = 0.002  # the answer to a commit goes first: the writer thread would delay it by half a millisecond
-REST_SECONDS = 0.05  # after news was sent: what follows soon goes out together, a call costs each side about 1 ms
+REST_SECONDS = 0.05  # after a push, so that the next entries share one: a call costs each side about 1 ms
 LEAVE_SECONDS = 5.0  # for a last message to everybody
 QUEUE_LENGTH = 64  # messages waiting for one peer; what is older than that is stale anyway
 DELIVERIES_WAITING = 256  # pushes of up to 64 KiB; what comes beyond is asked for later
@@ -198,7 +198,7 @@ class GossipDriver:
         try:
             effects = engine.start(parts.load(), self._member_list(), self._seen, now)
         except Misconfigured as error:
-            # nothing is lost with it but a round of questions: others know this member's incarnation
+            # losing the state costs only one exchange: other members know this one's incarnation
             self._observer.error("gossip.state_broken", reason=error.message)
             effects = engine.start(b"", self._member_list(), self._seen, now)
         self._carry_out(effects)
@@ -224,7 +224,7 @@ class GossipDriver:
     async def _report(self) -> None:
         """Read what changed in the catalogue once, and report it to the engine."""
         if self._left:
-            return  # a word more, and this member would count as here again
+            return  # any further message would make this member count as alive again
         async with self._report_lock:
             view, moved = await self._catalog.write(self._read_changes)
             now = self._clock.monotonic()
@@ -361,7 +361,7 @@ class GossipDriver:
             self._carry_out(self._engine.flush(peer))
             waiting = self._queues[peer]
             while isinstance(error, Unreachable) and len(waiting) > 1:
-                waiting.popleft()  # old by now, suspicions long answered among it: the newest alone is tried again
+                waiting.popleft()  # stale by now, and may hold refuted suspicions: only the newest is retried
             self._lost(peer)
             return
         self._reasons.pop(peer, None)
@@ -387,7 +387,7 @@ class GossipDriver:
                 await self._parts.taker.take(batch.peer, batch.feed, batch.entries)
                 epoch_number, seq = batch.place
                 if self._catalog.reader.has_reached(batch.feed, Position(epoch_number=epoch_number, seq=seq)):
-                    continue  # else they were known before, and said to be new
+                    continue  # else the push did not bring the feed as far as it claimed
             except Exception as error:
                 if not isinstance(error, CollectiveError):
                     reason = f"{type(error).__name__}: {error}"

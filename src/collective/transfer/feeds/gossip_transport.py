@@ -1,4 +1,4 @@
-"""Delivers gossip messages: where the member answers, else at places where it is found."""
+"""Delivers gossip messages to a member's known endpoints, or else to addresses that discovery finds."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class GossipDial:
         return used.grpc if used is not None else ""
 
     def heard(self, peer: str, *, answers: bool) -> None:
-        """Its state is another one: worth a search, when it is nowhere in the peer directory."""
+        """Record that gossip changed a member's state; discovery may search for it again at once."""
         self._coordinators.heard(peer, answers=answers)
         self._finder.heard(peer)
 
     async def call(self, peer: str, raw: bytes) -> control_pb2.GossipReply:
-        """Hand a message over. Raises: what came of the places in the peer directory."""
+        """Send a message. Raises: the error from the known endpoints, if discovery finds no other that answers."""
         message, began = SignedGossip.FromString(raw), self._clock.monotonic()
         seconds = CONNECTED_SECONDS if self._coordinators.connections.opened(f"coord@{peer}") else CALL_SECONDS
         try:
@@ -82,7 +82,7 @@ class GossipDial:
         self._coordinators.paths.to_address(f"coord@{peer}").order(self._coordinators.all_places(peer))
 
     async def _call_found(self, peer: str, message: SignedGossip) -> control_pb2.GossipReply | None:
-        """At places that the peer did not tell; None when it answers at none."""
+        """Send a message to addresses that discovery finds; None if the member answers at none."""
         async with aclosing(self._finder.search(peer)) as found:
             async for hints in found:
                 places = {hint.grpc: hint for hint in hints}

@@ -21,7 +21,7 @@ from collective.core.errors import CollectiveError, Refused
 from collective.gossip import REACHABLE, Head, State
 from collective.identity import read_authority
 
-RIGHTS_SECONDS = 8.0  # how long after its end a grant may still let news through; pulls are judged entry by entry
+RIGHTS_SECONDS = 8.0  # entries may still be pushed for so long after a grant expires; pulls check each message
 PUSH_BYTES = 128 * 1024  # read along with a feed that moved; more is not pushed anyway
 PUSH_ENTRIES = 256
 
@@ -53,9 +53,8 @@ class FeedAdvance:
 
 @dataclass(frozen=True)
 class PeerState:
-    """A member for `status`: `heard_seconds_ago` None before it was heard, `behind` and `ahead` None before heads were
-    compared: entries that it lacks, and that are lacking here.
-    """
+    """A member's state for `status`. `behind`: entries that it lacks; `ahead`: its entries that this home lacks; both
+    None until heads were compared. `heard_seconds_ago` is None before its first message."""
 
     state: State
     endpoint: str
@@ -113,7 +112,7 @@ def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[FeedAdvan
 
 
 class MemberKeys:
-    """Whose signature a gossip message carries: judged by the member feeds, else by certificates up to the root."""
+    """Verifies gossip signatures with the keys in the member feeds, else with certificates that chain to the root."""
 
     def __init__(self, root: x509.Certificate, federation_domain: str) -> None:
         self.view = GossipView()

@@ -42,7 +42,7 @@ class PageBackup:
         keys = (self.store.meta_prefix + field.name for field in fields(Generation))
         self._generation = Generation(*(self._database.meta(key) or 0 for key in keys))
         if self.store.is_local:
-            self._generation = replace(self._generation, limit_bytes=1)  # the compaction mends damage
+            self._generation = replace(self._generation, limit_bytes=1)  # compact at the start, to repair damage
         self._is_recorded = False  # this process has written, and the database has its last write
         self._restored: set[str] = set()  # segments
         self._pause = Backoff(1.0, 600.0 if self.store.is_local else 60.0)

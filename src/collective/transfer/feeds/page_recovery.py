@@ -2,7 +2,7 @@
 It asks for those that `page_backup` did not restore.
 
 This happens after a new epoch, an adoption or the return of versions, and again after a round that could not reach all
-members. If no member has the list of a version, this home states that version as lost.
+members. If no member has the list of a version, this home declares that version lost.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class PageRecovery:
             left = await self._fetch_in_batches(search, versions)
             await fetch_each(left, partial(self._complete, search), lambda: self._received_bytes, self.catalog.clock)
         self._not_before = now + max(PAUSE_SECONDS, search.missing / RETRIES_PER_SECOND)
-        if search.lost:  # its bytes may lie here, and it is not known which they are
+        if search.lost:  # their chunks may be here, but cannot be identified
             await self.catalog.change(holdings.lose, search.lost)
         if not search.missing:
             await self.catalog.change(missing_pages.end_search, requests)

@@ -86,8 +86,9 @@ class PageFile:
                 yield str(path), path  # `read` reports the error
 
     def continued(self, restored: set[str]) -> Generation | None:
-        """One that appends all pages to the listed file, since a pool deletes the copies on its other branches when the
-        file is replaced. None if it has no header, or is not `restored`: an own segment may never be read again."""
+        """A generation that appends all pages to the existing file; replacing the file would make a pool delete the
+        copies on its other branches. None if the file has no header or is not in `restored`: a segment of the own
+        generation is not read again."""
         header = _FILE_SEGMENT.fullmatch(next(iter(self._copies), ""))
         id_ = int(header[1], 16) if header and header[0] in restored else 0
         return Generation(id_, size_bytes=int(header[2]), limit_bytes=1) if header and id_ else None

@@ -25,7 +25,7 @@ from collective.wire import control_pb2
 
 CALL_TIMEOUT_SECONDS = 15.0
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
-PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or in the middle of waking up
+PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or still in recovery mode
 CONFIRM_SECONDS = 60.0  # members are asked so long whether they follow new epochs: those of 0.1.0 never confirm it
 
 
@@ -52,7 +52,7 @@ class RollbackRecovery:
             late = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
             await asyncio.gather(*(self._ask_late(domain, now) for domain in late))
             return
-        # the excused when no other member is left to ask
+        # excused members are asked only when no other is left
         awaited = rollback_check.awaited(writer) or rollback_check.not_responded(writer)
         asked = awaited if writer.own_is_admitted() and awaited else self.coordinators.peer_directory.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
@@ -60,8 +60,9 @@ class RollbackRecovery:
         self._unconfirmed, self._confirm_until = set(writer.member_responses.answered), math.inf
 
     async def _ask_late(self, domain: str, now: float) -> None:
-        """Whether it follows the new epochs, and keeps nothing that they left behind. If it follows those of a second
-        machine that recovered at the same time, it sends their entries, and signing stops here."""
+        """After the recovery, check that a member follows the new epochs and keeps no superseded entries. If it follows
+        the epochs of a second machine that recovered at the same time, it sends their entries, and this home stops
+        signing."""
         pulled = await self._pull(domain, now + PAUSE_SECONDS)
         if pulled is not None and pulled.returned and pulled.complete:
             self._unconfirmed.discard(domain)
@@ -106,7 +107,7 @@ class RollbackRecovery:
 
 @dataclass
 class SupersededSender:
-    """The other side: sends what was un-applied here to its owner, one parcel a feed and round."""
+    """The other side: returns entries that were rolled back here to their owner, one batch for each feed and round."""
 
     catalog: Catalog
     coordinators: PeerCalls

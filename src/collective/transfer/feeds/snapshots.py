@@ -77,7 +77,7 @@ def read_blocks(path: Path) -> Iterator[bytes]:
 
 @dataclass
 class SnapshotMaker:
-    """The owner's side: folds own DataStores that are due, and has their versions in the feed."""
+    """The owner's side: makes snapshots of own DataStores that are due, and records their versions in the feed."""
 
     catalog: Catalog
     nodes: NodeDirectory
@@ -137,7 +137,7 @@ class SnapshotMaker:
         )
 
     async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, encrypted: bool) -> UploadResult:
-        """One part onto an own node, with the members that shall hold it in its layout."""
+        """Upload one part of a snapshot to an own node; the result's layout names the members assigned to hold it."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
         path = self.folder / f"{store_id.hex()[:16]}-{base}-{int(encrypted)}"
         try:
@@ -201,7 +201,7 @@ class SnapshotTaker:
             return True
 
     async def tick(self, wall: float) -> None:
-        """What is left over is swept; trees whose key is here now are opened; then entries go that may go.
+        """Sweep leftovers, decrypt the snapshots whose key has arrived, then truncate the feeds that snapshots cover.
 
         `wall` in seconds since 1970. Raises: as `take`, when all other DataStores have had their turn.
         """
@@ -224,7 +224,7 @@ class SnapshotTaker:
         self.catalog.notifier.notify()
 
     async def _drop(self, offer: OfferedSnapshot) -> None:
-        """Let a snapshot stand for the entries up to its base."""
+        """Truncate the feed up to the snapshot's base, after fetching the snapshot if it is not here."""
         feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base.seq)
         if feed is None or feed.dropped_seq >= offer.base.seq:
             return
@@ -351,7 +351,7 @@ class _OfferedVersion:
 
 @dataclass(frozen=True)
 class Snapshots:
-    """Both sides' rounds, and pages had back first: what is folded must be readable."""
+    """Runs page backup and recovery, then the maker and the taker: a snapshot needs the pages of what it covers."""
 
     maker: SnapshotMaker
     taker: SnapshotTaker

@@ -47,16 +47,16 @@ class EntryServer:
     async def follow(
         self, member_domain: str, request: control_pb2.FollowRequest
     ) -> AsyncGenerator[control_pb2.FollowReply, None]:
-        """What the feeds named, or all of them, have past the heads received, as far as the member may follow; the
-        end. Over a data connection the first message is the answer, and `after` says in the next question how far the
-        member got."""
+        """Yield the entries beyond the request's heads, of the named feeds or of all, as far as the member may follow
+        them; then `caught_up`. Over a data connection only the first message is sent, and the next request's `after`
+        says where to continue."""
         their_heads = {head.feed_id: head.head for head in request.heads}
         await asyncio.to_thread(contacts.note_contact, self._catalog.writer, member_domain)
         self._catalog.writer.member_responses.note_heads(member_domain, request.heads)
         reader = self._catalog.reader
         feeds = reader.in_dependency_order(reader.heads() if request.all_feeds else their_heads)
         after = request.after
-        if after.feed_id in feeds:  # else it is gone from here: all that is lacking once more
+        if after.feed_id in feeds:  # else that feed is gone here: start from the first feed again
             feeds = feeds[feeds.index(after.feed_id) + (not after.HasField("head")) :]
         for feed_id in feeds:
             theirs = after.head if feed_id == after.feed_id else their_heads.get(feed_id)
@@ -146,7 +146,7 @@ class EntryTaker:
         return new
 
     async def _receive(self, entries: Sequence[bytes]) -> int:
-        """In one turn of the writer thread; where an entry takes others back, the earlier tree is made before."""
+        """Apply entries in one turn of the writer thread; before a rollback, rebuild the earlier tree in slices."""
         taken = new = 0
 
         def receive() -> int:
@@ -263,9 +263,11 @@ class EntryTaker:
     async def _answers(
         self, domain: str, request: control_pb2.FollowRequest, timeout_seconds: float, left: Container[bytes]
     ) -> AsyncGenerator[control_pb2.FollowReply, None]:
-        """What a member has to say, up to the end: each message is asked for; homes of earlier releases stream them.
+        """A member's replies, up to `caught_up`. Each takes a request; homes of earlier releases stream them by gRPC.
         The rest of a feed that the caller adds to `left` is not asked for.
-        Raises: Unreachable (it says nothing, or the same again, and would be asked without end)."""
+
+        Raises: Unreachable (the member is silent, or its replies make no progress).
+        """
         while (reply := await self.coordinators.call_by_data(domain, FOLLOW, request, timeout_seconds)) is not None:
             yield reply
             if reply.caught_up:
@@ -297,8 +299,8 @@ class EntryTaker:
         return feed_id not in self.orphaned and not (store and store.owner in absent)
 
     def _has_last(self, message: control_pb2.FollowReply) -> bool:
-        """Whether the last entry of a message stands here; one of an epoch that lost is passed over, and what follows
-        it may be new."""
+        """Whether a message's last entry is on this home's chain. An entry of a superseded epoch is skipped and is not,
+        so what follows it may be new."""
         return self.catalog.reader.has_entry(message.feed_id, position_in(message.entries[-1]))
 
     async def _start_from(self, domain: str, message: control_pb2.FollowReply) -> bool:

@@ -57,8 +57,8 @@ async def holding_for_certain(
 async def holding_lately(
     reader: Reader, nodes: NodeDirectory, store_id: bytes, chunks: Sequence[tuple[bytes, int]]
 ) -> dict[bytes, NodeRecord]:
-    """As `NodeDirectory.holding_now`, of chunks that were just stored. Waits a moment for nodes that may have the
-    rest: after the coordinator's start, and when none is left that the writer could send it to."""
+    """As `NodeDirectory.holding_now`, for chunks that were just stored. If some are missing it waits briefly for nodes
+    that may have them: just after the coordinator's start, and while no node answers and one may be restarting."""
     while True:
         may_register = unregistered_nodes(reader, nodes) and nodes.is_starting()
         found = await nodes.holding_now(store_id, chunks)

@@ -1,11 +1,11 @@
 """Prevents that a chunk is deleted while a new content begins to need it.
 
 A content may list chunks that are on a node already and were not sent again, also some that nothing needs any more and
-that are about to be deleted. So a process that commits, queues or states a content names its chunks here first, and
-asks the nodes for them after that; what is missing is sent again. A round of deletion passes over what was named since
-it began.
+that are about to be deleted. So code that commits, queues or acknowledges a content first registers its chunks here,
+and only then asks the nodes for them; missing ones are sent again. A round of deletion skips every chunk that was
+registered at any time during it.
 
-    named --nothing is being deleted--> asked for at the nodes --there--> in the catalogue, found by the next round
+    registered --no deletion in flight--> looked up on the nodes --there--> in the catalogue, seen by the next round
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ class ChunkGuard:
     def __init__(self) -> None:
         self._deleting = asyncio.Lock()
         self._needed: Counter[bytes] = Counter()
-        self._since: set[bytes] | None = None  # named since the round under way began
+        self._since: set[bytes] | None = None  # registered at any time during the current round
 
     @asynccontextmanager
     async def needing(self, chunk_ids: Iterable[bytes]) -> AsyncIterator[None]:
-        """Nothing deletes these chunks until the catalogue shows who needs them, which it does when the block ends."""
+        """Protect these chunks from deletion during the block. By its end the catalogue must refer to them."""
         ids = set(chunk_ids)
         self.keep_on(ids)
         try:
             if self._deleting.locked():
-                async with self._deleting:  # what is on its way to a node now is gone before the nodes are asked
+                async with self._deleting:  # let a deletion in flight finish before the nodes are asked
                     pass
             yield
         finally:
@@ -41,7 +41,7 @@ class ChunkGuard:
                     del self._needed[id_]
 
     def keep_on(self, chunk_ids: Iterable[bytes]) -> None:
-        """Nothing deletes these chunks as long as this process runs: who needs them may show much later."""
+        """Protect these chunks until this process ends: the entry that refers to them may arrive much later."""
         ids = set(chunk_ids)
         self._needed.update(ids)
         if self._since is not None:
@@ -49,7 +49,7 @@ class ChunkGuard:
 
     @asynccontextmanager
     async def round(self) -> AsyncIterator[None]:
-        """What is named from now on is passed over until the block ends. One at a time."""
+        """A round of deletion, one at a time. It skips the chunks that are registered at any time during the block."""
         self._since = set(self._needed)
         try:
             yield
@@ -57,11 +57,11 @@ class ChunkGuard:
             self._since = None
 
     def is_kept(self, chunk_id: bytes) -> bool:
-        """Whether the round under way passes over a chunk."""
+        """Whether the current round must skip a chunk; True outside a round."""
         return self._since is None or chunk_id in self._since
 
     @asynccontextmanager
     async def deleting(self, chunk_ids: Iterable[bytes]) -> AsyncIterator[list[bytes]]:
-        """Those that may go; no process begins to need one of them before the block ends. Within a round."""
+        """Yield the chunks that may be deleted; `needing` waits until the block ends. Use it within a round."""
         async with self._deleting:
             yield [id_ for id_ in chunk_ids if not self.is_kept(id_)]

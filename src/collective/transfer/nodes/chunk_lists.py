@@ -23,7 +23,7 @@ def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
 
 
 def known_chunks(reader: Reader, version: Version) -> Chunks:
-    """Of a version, by those of its pages that are here; others are had again by themselves (feeds/page_recovery)."""
+    """The chunks of a version, as far as its pages are here; feeds/page_recovery fetches missing pages."""
     return chunks_of_pages(reader.pages_of(reader.layout(*version)))
 
 

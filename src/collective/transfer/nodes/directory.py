@@ -49,8 +49,8 @@ def free_together(statuses: Iterable[lane_pb2.NodeStatusReply]) -> int:
 def reachable_addresses(
     theirs: Iterable[feed_pb2.Endpoint], own: Sequence[feed_pb2.Endpoint]
 ) -> list[feed_pb2.Endpoint]:
-    """Where others dial a node: as it reported. A node that listens on all addresses (0.0.0.0) is where its coordinator
-    is."""
+    """The endpoints at which others dial a node: those that it reported, with a wildcard address (0.0.0.0) replaced by
+    the coordinator's `own` hosts."""
     addresses = []
     for endpoint in theirs:
         host, port = parse_host_port(endpoint.lane)
@@ -93,11 +93,11 @@ class NodeDirectory:
         self.start_problems: dict[str, tuple[str, str]] = {}
         """By address: why a node said that it cannot open its storage, and the remedy; until it registers."""
         self.when_full: Callable[[int], None] = lambda needed_bytes: None
-        """Called when so much does not fit: released chunks can then be deleted before their day is over."""
+        """Called with the size of a write that does not fit: released chunks can then be deleted early."""
         self.has_overflow: Callable[[], bool] = lambda: False
         """Whether an own DataStore has `--overflow`."""
         self.promised_bytes: Callable[[], int] = lambda: 0
-        """What mounts have taken in and the nodes will have to store: it is not free for other uses."""
+        """Bytes that mounts have accepted and not yet stored on the nodes; they do not count as free."""
 
     def register(
         self, request: control_pb2.RegisterNodeRequest, own_endpoints: Sequence[feed_pb2.Endpoint] = ()
@@ -161,7 +161,7 @@ class NodeDirectory:
         return now - seconds < max(since, default=-math.inf) <= now
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> NodeRecord:
-        """The best of our nodes for new chunks. Raises: Unreachable (none, or none answers), Full (none has room)."""
+        """The best of our nodes for new chunks. Raises: Unreachable (none, or none answers), Full (none has space)."""
         candidates = await self._candidates()
         ranked = rank_nodes(key, needed_bytes + self.promised_bytes(), 0, candidates)
         if not ranked:
@@ -176,8 +176,8 @@ class NodeDirectory:
     async def all_for_writing(self, key: bytes, needed_bytes: int, strategy: int = 0) -> list[NodeRecord]:
         """Our nodes that answer, the best first, for a content whose chunks may lie on several of them.
 
-        `needed_bytes`: of what none of them has; 0: it is sent as far as there is room. Raises: Unreachable (none, or
-        none answers), Full (together they have no room).
+        `needed_bytes`: of what none of them has; 0: the content is sent until the nodes are full. Raises: Unreachable
+        (none, or none answers), Full (together they lack the space).
         """
         candidates = await self._candidates()
         statuses = (self._nodes[candidate.name].room for candidate in candidates)
@@ -188,15 +188,15 @@ class NodeDirectory:
         return [self._nodes[name] for name in dict.fromkeys([*fitting, *rank_nodes(key, 0, strategy, candidates)])]
 
     def room_if_full(self) -> float:
-        """The plain bytes that a node still takes, while what was refused last fits on none; 0 when none could be
-        written to for a while; else infinity."""
+        """The size of the largest version that this home can still store, in plain bytes. Infinity unless the last
+        refused write still fits on no node; 0 when no node has been writable for `UNWRITABLE_SECONDS`."""
         if not (rooms := [room.free_bytes for node in self.all() if (room := node.room)]):
             return 0 if self._refreshed - self._unwritable_since >= UNWRITABLE_SECONDS else math.inf
         free = max(0, max(rooms) - self.promised_bytes())
         return free - TAG_BYTES * segment_count(free) if free < self._refused_bytes else math.inf
 
     def _full(self, needed_bytes: int, free_bytes: int) -> Full:
-        """Note that so much does not fit; the error for it."""
+        """Record that a write does not fit, and return the error for it."""
         self._refused_bytes = needed_bytes
         self.when_full(needed_bytes)
         return Full(
@@ -221,12 +221,12 @@ class NodeDirectory:
         return hint
 
     def _except_draining(self) -> str:
-        """For errors: a node that is being emptied may well answer and have room."""
+        """For errors: a node that is being emptied may well answer and have free space."""
         names = ", ".join(sorted(address.partition("@")[0] for address in self.draining))
         return names and f", not counting {names} (being emptied)"
 
     async def _candidates(self) -> list[CandidateNode]:
-        """Our nodes as they are now, one of them alive. Raises: Unreachable."""
+        """The nodes with a fresh status; at least one is writable. Raises: Unreachable."""
         if not self._nodes and self.embedded.log and not await self.wait_registered(START_SECONDS):
             reason, hint = self.embedded.start_error()
             raise Unreachable(
@@ -340,8 +340,8 @@ class NodeDirectory:
         return [node.location() for node in self._nodes.values()]
 
     def locations_to_read(self) -> list[control_pb2.NodeLocation]:
-        """Also of nodes that have not registered since the start: a reader waits for them, and does not take for lost
-        what the others do not have."""
+        """`locations`, plus the nodes that have not registered since the start: a reader must wait for those before it
+        takes a chunk for lost."""
         return self.locations() + [
             control_pb2.NodeLocation(address=node.address, lane_addresses=[end.lane for end in node.endpoints])
             for node in self._still_awaited()
@@ -380,7 +380,7 @@ class NodeDirectory:
     async def refresh(self) -> None:
         """Ask every node for its status; a node that does not answer has none."""
         asked = asyncio.get_running_loop().time()
-        await asyncio.gather(*map(self._refresh_or_probe, self.all()))  # one that hangs holds up no other's news
+        await asyncio.gather(*map(self._refresh_or_probe, self.all()))  # a hung node delays no other's status
         self._refreshed = asked
         is_writable = any(node.room for node in self.all())
         self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)

@@ -1,8 +1,8 @@
 """How much space this home's nodes have for data that programs write into its mounts.
 
-Theory: written data waits in a mount's journal until a node has stored it, so it needs space twice for a while. Where
-the journals are on the disk of a node they take from its free space what they give back once all is sent; that counts
-as free here. What waits in them does not (`LeaseService` subtracts it).
+Written data waits in a mount's journal until a node has stored it, so it needs space twice for a while. If the journals
+are on a node's disk, their size counts as free here, since it comes back once they are sent. `LeaseService` subtracts
+the data that waits in them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collective.transfer.nodes.record import NodeRecord
 
 
 class StorageSpace(NamedTuple):
-    """Bytes of all nodes, how long ago that was so, and what they leave free of the disk that the journals lie on."""
+    """The space of all nodes, and that figure's age. `reserve_bytes`: what they keep free on the journals' disk."""
 
     total_bytes: int
     free_bytes: int
@@ -27,8 +27,8 @@ class StorageSpace(NamedTuple):
 
 @dataclass(frozen=True)
 class JournalDisk:
-    """Where the journals of this home's mounts lie: the file system's name (as nodes tell theirs), what is free
-    of it, what the journals leave of that, and what they take."""
+    """The disk of the mounts' journals: its file system's id (as nodes report theirs), its free space, the reserve that
+    the journals leave free, and their size."""
 
     file_system: bytes
     free_bytes: int

@@ -12,8 +12,8 @@ LEAST_CACHED_BYTES = 65536  # a small chunk counts as this much, so that the lis
 class NodeLimits:
     """Limits as the node's owner set them; None: none. Further requests wait, in order.
 
-    `writing` and `reading` are held for as long as the disk is at work on one chunk, or on small ones that go together,
-    not while a slow line is.
+    `writing` and `reading` are held during the disk I/O of one chunk or one batch of small ones, not during the network
+    transfer.
     """
 
     def __init__(

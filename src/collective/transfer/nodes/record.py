@@ -45,7 +45,7 @@ class NodeRecord:
     silent_since: float = math.inf  # the start of the first failed call after its last answer
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
-    trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
+    trouble: tuple[str, str] = ("", "")  # why it cannot store chunks, if known, and the remedy
 
     @property
     def room(self) -> lane_pb2.NodeStatusReply | None:

@@ -1,10 +1,10 @@
-"""Tickets shown on a data connection, and what they open: judged alike at a node and at the coordinator that relays.
+"""Checks tickets presented on a data connection, and what they permit; the same at a node and a relaying coordinator.
 
     PRESENT (ticket, layout) --> handle --PRESENT_PAGE (a page the layout names)--> the chunks that page lists
 
-A read ticket names layouts; the caller shows what the hash of one covers, then its public pages, and may read the
-chunks that they list, nothing else: absent and forbidden are answered alike. A handle ends with its ticket, with a
-raised policy epoch, and with the connection.
+A read ticket names layouts by their hashes. The caller presents one of these layouts, then its public pages, and may
+read only the chunks that those list. Absent and forbidden chunks get the same answer. A handle ends with its ticket,
+with a raised policy epoch, and with the connection.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class TicketSessions:
         return lane_pb2.PresentReply(handle=number).SerializeToString(), ()
 
     def take_ticket(self, caller: DataCaller, request: lane_pb2.PresentRequest) -> int:
-        """The handle of a ticket that counts. Raises: Refused, Unreachable."""
+        """Verify a ticket, and return a new handle for it. Raises: Refused, Unreachable."""
         member, now = caller.peer.member_domain, self.clock.wall()
         if request.pages:
             layout = feed_pb2.Layout(
@@ -156,7 +156,7 @@ class TicketSessions:
         return self._handle(caller, handle, "upload").ticket.upload
 
     def _handle(self, caller: DataCaller, number: int, scope: str) -> _Handle:
-        """A handle that still counts, the last now to be given up for a new one. Raises: Refused."""
+        """Look up a handle that is still valid, and mark it as the most recently used. Raises: Refused."""
         handles: dict[int, _Handle] = caller.state.get("handles", {})
         handle = handles.get(number)
         if handle is None or handle.ticket.WhichOneof("scope") != scope:

@@ -194,8 +194,8 @@ class PeerCalls:
         return [*known, *(end.grpc for end in known.values() if not is_indirect(end) and end.grpc not in known)]
 
     def places(self, domain: str) -> dict[str, feed_pb2.Endpoint]:
-        """Where data connections to the member are opened, with its endpoints: at the data port, or, while that does
-        not answer, at the one for gRPC. That takes them too, unless the member's release is an earlier one."""
+        """The addresses for data connections to the member, each with its endpoint: the data port or, while that does
+        not answer, the gRPC port, which also accepts data connections except in earlier releases."""
         address = FederatedAddress("coord", domain)
         used, found = self.paths.to(address).in_use, {}
         for end in self.peer_directory.endpoints(domain):
@@ -214,9 +214,10 @@ class PeerCalls:
         return [places[place].grpc for place in ordered]
 
     def located(self, domain: str, node: control_pb2.NodeLocation) -> control_pb2.NodeLocation:
-        """The node as others than its own member dial it.
+        """The node's location with the addresses that this home can dial.
 
-        A member that listens everywhere (0.0.0.0) and reported no address of its own is where it answered us.
+        A wildcard address (0.0.0.0) is replaced by the host at which the member answered. Over an indirect path, its
+        LAN addresses are left out.
         """
         everywhere = any(place.startswith(LISTENS_EVERYWHERE) for place in node.lane_addresses)
         is_coordinator = node.address.startswith("coord@")
@@ -224,9 +225,9 @@ class PeerCalls:
         kind = indirect_kind(answered) or self.paths.kinds_of(domain).get(host_of(answered), ("",))[0]
         is_helped = kind in INDIRECT_KINDS
         if not everywhere and not is_helped and not is_coordinator:
-            return node  # without taking its addresses apart, with each file that is opened
+            return node  # fast path: this runs for each file that is opened
         addresses = list(node.lane_addresses)
-        if is_helped and not is_coordinator:  # what it tells of its own network leads nowhere from here
+        if is_helped and not is_coordinator:  # its LAN addresses cannot be reached from here
             reported = [place for place in addresses if not place.startswith(LISTENS_EVERYWHERE)]
             addresses = [place for place in reported if kind_of_address(host_of(place)) != "lan"]
         elif answered and not is_helped and everywhere:
@@ -250,6 +251,6 @@ def open_peer_calls(dial: Dialer, peer_directory: PeerDirectory, connections: Co
 
 
 def _elsewhere(place: str, host: str) -> str:
-    """A place as others dial it: who listens everywhere is at `host`."""
+    """The address with a wildcard host replaced by `host`."""
     data_host, port = parse_host_port(place)
     return join_host_port(host, port) if data_host in EVERYWHERE else place

@@ -28,7 +28,7 @@ from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
 CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
-# A holder tells where its nodes are: no more than this is believed, dialled and remembered. A member may publish 16
+# A holder reports its nodes' addresses: no more than this many are dialled and remembered. A member may publish 16
 # places, and the indirect ones stand last.
 PLACES_PER_NODE = 20
 FAILURES_KEPT = 2048  # all places of nine homes with eight nodes each
@@ -55,8 +55,8 @@ class _Pooled:
 
 
 class ConnectionPool:
-    """Data connections by node, dialled when needed. A place that could not be dialled rests for a while, unless it
-    is the last resort: then only the callers that waited for that attempt share its failure."""
+    """Data connections by node, dialled when needed. An address is backed off after a failed dial, unless the node is
+    the last resort: then only the callers that waited for that attempt share its failure."""
 
     def __init__(self, dial: Dial, clock: Clock, paths: PathTable) -> None:
         self._dial = dial
@@ -145,7 +145,7 @@ class ConnectionPool:
         return relay if not peer_paths.in_use and (relay.in_use or self.opened(coordinator)) else None
 
     def opened(self, address: str) -> DataConnection | None:
-        """A data connection to that component if one is open and speaks; nothing is dialled."""
+        """A data connection to that component, if one is open and not silent; nothing is dialled."""
         pooled = self._current.get((address, 0))
         return pooled.connection if pooled is not None and pooled.is_usable else None
 
@@ -168,8 +168,8 @@ class ConnectionPool:
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
     ) -> DataConnection | None:
-        """As `get`, if a data connection is open and speaks, or is opened in so long at one of `places()`; None
-        while dialling goes on in the background. Raises: as `get`."""
+        """As `get`, but waits at most `patience_seconds` for a dial at one of `places()`. Returns None after that, and
+        the dial continues in the background. Raises: as `get`."""
         key = (address, turn % CONNECTIONS_PER_NODE)
         pooled = self._current.get(key)
         if pooled is not None and pooled.is_usable and not self._paths.to_address(address).is_blocked(pooled.place):
@@ -200,7 +200,7 @@ class ConnectionPool:
         return self._paths.is_last_resort(self._paths.to_address(address).peer)
 
     def forgive(self, address: str) -> None:
-        """The component was heard: places that rest may answer now."""
+        """End the backoff of a component's addresses, since it may answer now."""
         for key in [key for key in self._failed if key[0] == address]:
             del self._failed[key]
 
@@ -217,8 +217,8 @@ class ConnectionPool:
     # ------------------------------------------------------------ dialling
 
     async def _dial_first(self, node: control_pb2.NodeLocation, silent: str = "") -> _Pooled:
-        """At whichever place answers first, one apart. The place that is `silent` comes after other hosts: a router
-        may have forgotten that connection alone. Raises: Unreachable, Refused."""
+        """Dial the node's addresses, staggered; the first to answer wins. The `silent` address is tried too, after
+        other hosts: a router may have dropped only that connection. Raises: Unreachable, Refused."""
         peer_paths = self._paths.to_address(node.address)
         address, places = peer_paths.peer, peer_paths.order(node.lane_addresses[:PLACES_PER_NODE])
         if silent and not peer_paths.is_indirect(silent):  # each host before the second port of any
@@ -239,7 +239,7 @@ class ConnectionPool:
             raise self._last_failure(node.address, places) or error from None
 
     def _last_failure(self, address: str, places: Sequence[str]) -> CollectiveError | None:
-        """Why the first of these places failed last, direct ones first: that no other home could help says little."""
+        """The last error of the first of these addresses that failed. Direct ones come first: their errors say more."""
         noted = (
             self._failed.get((address, place))
             for place in sorted(places, key=self._paths.to_address(address).is_indirect)
@@ -247,7 +247,7 @@ class ConnectionPool:
         return next((reason.bare() for _, reason in filter(None, noted)), None)
 
     async def _dial_spare(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
-        """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
+        """Dial a spare while `pooled` is silent. Returns `pooled`'s connection if it recovers, or the dial fails."""
         self._probe_home(self._paths.to_address(node.address).peer.domain)
         dialling = asyncio.create_task(self._dial_first(node, silent=pooled.place))
         try:
@@ -265,13 +265,14 @@ class ConnectionPool:
         return spare.connection
 
     def _probe_home(self, domain: str) -> None:
-        """A home's connections share its link: else a read waits for its coordinator's silence, then its node's."""
+        """Probe all connections to a home, which share one link. Otherwise a read would detect the silence of the
+        coordinator and of the node one after the other."""
         for (address, _), pooled in self._current.items():
             if self._paths.to_address(address).peer.domain == domain:
                 pooled.connection.probe()
 
     def rests(self, address: str, place: str) -> CollectiveError | None:
-        """Why a place is not dialled now."""
+        """The error for which an address is backed off now; None if it may be dialled."""
         until, reason = self._failed.get((address, place), (0.0, None))
         return reason if self._clock.monotonic() < until else None
 
@@ -294,7 +295,7 @@ class ConnectionPool:
     # ------------------------------------------------------------ back to an earlier path
 
     def _fail_back(self, key: Key, pooled: _Pooled) -> None:
-        """While data flow: try the earlier paths that are due, and move to the one that is in use by now."""
+        """At each use of a connection: probe the preferred paths that are due, and move to the chosen path."""
         node = key[0]
         peer_paths = self._paths.to_address(node)
         if (spare := self._spares.pop(key, None)) is not None:

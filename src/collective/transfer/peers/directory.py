@@ -63,7 +63,7 @@ class PeerDirectory:
             answered = self._answered.get(domain)
             unpublished = self._unpublished.get(domain)
             if answered is not None and not _lists(self._named(domain), answered):
-                self._unpublished[domain] = answered  # what it can tell is not all, where a router stands before it
+                self._unpublished[domain] = answered  # behind a router it does not know all its addresses
             elif unpublished is not None and _lists(fresh, unpublished):
                 del self._unpublished[domain]
             self.keep()
@@ -152,9 +152,9 @@ class PeerDirectory:
         return any(endpoint.type != "lan" for endpoint in [*own, *known])
 
     def _named(self, domain: str) -> list[feed_pb2.Endpoint]:
-        """What other members reported of it, the freshest first.
+        """The endpoints that a member reported and those in its member record, the freshest first.
 
-        Home networks use the same addresses everywhere: an address of this home cannot be another member's.
+        This home's own addresses are left out: home networks use the same addresses everywhere.
         """
         named = [*self._published.get(domain, ()), *self._catalog.member_record(domain).endpoints]
         if domain == self._catalog.own_domain:

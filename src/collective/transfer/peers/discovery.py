@@ -32,8 +32,8 @@ class Discovery:
         self._pauses = defaultdict[str, Backoff](lambda: Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))  # by member
 
     async def search(self, domain: str, *, only_lan: bool = False) -> AsyncGenerator[list[feed_pb2.Endpoint], None]:
-        """Places to dial, those of one source at a time. A source is asked when the places of those before it are used
-        up; none so soon after the last search."""
+        """Yield addresses to dial, one source at a time; the next source is asked only when the caller continues.
+        Yields nothing during the backoff after the last search."""
         now = self._clock.monotonic()
         if now < self._pauses[domain].until:
             return
@@ -43,5 +43,5 @@ class Discovery:
                 yield [feed_pb2.Endpoint(type=kind, grpc=place) for place in places]
 
     def heard(self, domain: str) -> None:
-        """The member showed itself: it may be where the last search did not find it."""
+        """End the backoff: the member was in contact, so a new search may find it."""
         self._pauses.pop(domain, None)

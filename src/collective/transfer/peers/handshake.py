@@ -33,8 +33,8 @@ ROUND_SECONDS = 1.0
 
 @dataclass
 class Handshakes:
-    """Both sides. `own` is what this member says of itself; `life` another number at each start of a member, 0 while it
-    cannot be reached."""
+    """Both sides. `own` builds this member's introduction. `life` returns a member's incarnation number, which differs
+    at each start; 0 while it cannot be reached."""
 
     catalog: Catalog
     peer_directory: PeerDirectory
@@ -49,7 +49,7 @@ class Handshakes:
         await self.catalog.notifier.rounds(self.tick, idle_seconds=ROUND_SECONDS, rest_seconds=ROUND_SECONDS)
 
     async def tick(self) -> None:
-        """One round: a call to each member in a life that was not asked yet."""
+        """Introduce this home to each reachable member that has started since the last handshake."""
         for domain in self.peer_directory.domains():
             life = self.life(domain)
             if not life or self._known.get(domain) == life:
@@ -71,7 +71,7 @@ class Handshakes:
         self._learn(domain, reply)
 
     async def answer(self, caller: Caller, request: control_pb2.PeerConnectRequest) -> control_pb2.PeerConnectReply:
-        """The other side's. Raises: Refused when the message and the certificate name two."""
+        """Handle PeerConnect. Raises: Refused when the message and the certificate name different senders."""
         identity = caller.peer
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} says it is {request.federated_address}")

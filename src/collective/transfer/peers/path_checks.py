@@ -52,7 +52,7 @@ class ReachService:
     own: Callable[[], Iterable[feed_pb2.Endpoint]] = tuple
 
     async def reach(self, caller: Caller, request: control_pb2.ReachRequest) -> control_pb2.ReachReply:
-        """Dial the caller's own places, calls and data."""
+        """Dial the gRPC and data ports of the caller's own endpoints."""
         domain = caller.peer.member_domain
         published = self.peer_directory.endpoints(domain)
         endpoints = [endpoint for endpoint in published if not is_indirect(endpoint)][:MAX_PLACES]
@@ -65,7 +65,7 @@ class ReachService:
         )
 
     async def ask_all(self, caller: Caller, request: control_pb2.CheckReachRequest) -> control_pb2.CheckReachReply:
-        """What the members that are there say of this home."""
+        """Ask each connected member whether it can dial this home."""
         domains = sorted(self.peers())
         answers = await asyncio.gather(*map(self._ask, domains))
         problem = self.router_problem()

@@ -63,13 +63,13 @@ Port: TypeAlias = lane_pb2.LinePort.ValueType
 class _Reverse:
     connection: DataConnection
     place: str  # numeric HOST:PORT of the data port where it waits: other addresses of its name may be dead
-    needs_check: asyncio.Event = field(default_factory=asyncio.Event)  # whether it still carries
+    needs_check: asyncio.Event = field(default_factory=asyncio.Event)  # set to have its liveness checked
 
 
 @dataclass
 class ReverseClient:
-    """`places`: the members that are there now, with HOST:PORT of their data ports. `adopt` takes what is to end at
-    this coordinator; `ports`: where others of this home's ports are dialled."""
+    """`places` returns the members that are up, with HOST:PORT of their data ports. `adopt` takes over a connection for
+    this coordinator's own ports; `ports` has the addresses of this home's other ports."""
 
     dial: Dial
     places: Callable[[], Mapping[str, Sequence[str]]]
@@ -84,7 +84,7 @@ class ReverseClient:
     _tasks: Tasks = field(default_factory=Tasks)
     made: int = 0  # reverse connections opened so far; when it rises, paths that failed may work
     waited_at: dict[str, str] = field(default_factory=dict)  # last, by member: what it forwards seems to end there
-    _forwarder: str = ""  # who joined us to another home last
+    _forwarder: str = ""  # the member that last forwarded a connection for this home
     _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
     _kept: asyncio.Event = field(default_factory=asyncio.Event)  # wakes those who wait at each new connection
     _lost_at: float = -math.inf  # when a reverse connection ended last
@@ -100,7 +100,7 @@ class ReverseClient:
         return sorted(there, key=lambda member: member != self._forwarder)
 
     def look(self) -> None:
-        """Other members are there than before."""
+        """Check for members to dial now: the set of members that are up has changed."""
         self._look.set()
 
     def check(self) -> None:
@@ -213,7 +213,7 @@ class ReverseClient:
         return self._connections[member]
 
     async def _wait_at(self, member: str, places: Sequence[str]) -> None:
-        """Dial a member, say that this home waits there, and go on saying it."""
+        """Open a reverse connection to a member, and keep it alive with LANE_WAIT until it is lost."""
         handlers: dict[int, DataHandler] = {
             CALL_BACK.number: CALL_BACK.answered_by(partial(self._call_back, member)),
             PUNCH_HOLE_BACK.number: PUNCH_HOLE_BACK.answered_by(partial(self._punch_hole_back, member)),
@@ -292,7 +292,7 @@ class ReverseClient:
         self._start_for(member, run())
 
     def _start_for(self, member: str, work: Coroutine[None, None, None]) -> None:
-        """It counts among the member's connections until it ends."""
+        """Run `work` in the background; it counts among the member's connections until it ends."""
         self._opened[member] += 1
         self._tasks.start(work).add_done_callback(lambda _: self._opened.subtract([member]))
 
@@ -311,7 +311,7 @@ class ReverseClient:
             raise Full(f"{member} has too many connections to this home", "close some")
 
     def _end(self, member: str, opened: socket.socket, port: Port) -> None:
-        """Let a connection end at an own port. Raises: Full."""
+        """Hand a connection to the own port that it is meant for. Raises: Full."""
         self._ends[opened] = -1
         self._look.set()
         if port in ADOPTED:

@@ -138,7 +138,8 @@ class ReverseServer:
     async def _was_asked(
         self, waiting: _ReverseConnection, method: DataMethod[_BackRequest, Any], request: _BackRequest
     ) -> bool:
-        """Call the member over its reverse connection. False when it replaced that: its router had forgotten it."""
+        """Call the member over its reverse connection. False if the member replaced that connection meanwhile, as after
+        its router dropped it."""
         asking = asyncio.create_task(method.ask(waiting.connection, request, CALL_BACK_SECONDS))
         leaving = asyncio.create_task(waiting.over.wait())
         try:
@@ -189,7 +190,7 @@ class ReverseServer:
         await self._tasks.cancel()
 
     def _calling_back(self, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest) -> Connect:
-        """What has a waiting member dial back. Raises: NotFound."""
+        """A function that makes a waiting member dial back. Raises: NotFound."""
         if not self.has(member):
             raise NotFound(f"{member} has no connection to the home in between")
         return partial(self._asked_for, member, method, back)

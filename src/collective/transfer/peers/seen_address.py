@@ -24,7 +24,8 @@ CALL_SECONDS = 5.0
 
 @dataclass
 class SeenAddresses:
-    """Asks the members that are there, and again when one is there anew; `tell` takes (member, address it sees).
+    """Asks each connected member at which address it sees this home, and again after a reconnect. `tell` takes (member,
+    that address).
 
     `places`: member -> HOST:PORT at which it answered last.
     """

@@ -1,11 +1,11 @@
 """Repairs broken chunks: the copy is no longer counted, and is restored from another holder.
 
-node sets a chunk aside --status--> versions that list it are stated as exceptions ("not whole here")
-    placed here: the home that sent them offers them again (*repair*), what is there is not sent twice
-    written here: pulled from a member that holds them, chunk by chunk, encrypted, then stated as whole again
+a node quarantines a chunk --status--> this home declares the versions that list it incomplete here
+    assigned here: their sender offers them again, and sends only the missing chunks
+    written here: this home pulls the encrypted chunks from a holder, and acknowledges the versions again
 
 A home's downlink is several times a friend's uplink, so each holder has a queue of its own, with its own passes and
-rests. A version is in the queues of all its holders, and the first to reach it fetches it.
+pauses. A version is in the queues of all its holders, and the first to reach it fetches it.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import HOLDERS_AT_ONCE, RemoteCopies
 from collective.transfer.replicas.loss_detection import LossDetector, stored_pages
 
-LOOK_SECONDS = 1.0  # between two looks at the idle queues while others are served
-BATCH_SECONDS = 10.0  # the files fetched within it share a journal entry; then the window opens anew
+LOOK_SECONDS = 1.0  # between two checks of the idle queues while others are served
+BATCH_SECONDS = 10.0  # files fetched within this time are acknowledged in one feed entry
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
 RETRY_SECONDS = (1.0, 60.0)  # the first and the longest pause before a sample
-COUNT_PAUSE_FACTOR = 50  # the lost versions are counted again after so many times as long as that took, at least
+COUNT_PAUSE_FACTOR = 50  # a recount of the lost versions waits at least this multiple of the last one's duration
 LOGGED_FAILURES, KEPT_FAILURES = 10, 256  # of a pass
 
 
@@ -64,8 +64,8 @@ async def fetch_and_hold(
     fetch: Callable[[Version, contextlib.AsyncExitStack], Awaitable[int]],
     on_failure: Callable[[Version, CollectiveError], None],
 ) -> dict[Version, int]:
-    """Fetch each (version, size) as `ChunkRepair.fetch` does; the bytes fetched of those that are whole now. They are
-    stated together: a hundred thousand photos would else take as many entries."""
+    """Fetch each (version, size) with `fetch`. Returns the bytes fetched for each version that is complete now. The
+    copies are acknowledged together: a hundred thousand photos would otherwise take as many feed entries."""
     whole, received_bytes = dict[Version, int](), 0
 
     async def fetch_one(version: Version) -> None:
@@ -106,7 +106,7 @@ class ChunkRepair:
     _queue_lengths: dict[str, int] = field(default_factory=dict)  # of the queues that are not empty
     _silent: Set[str] = frozenset()  # members that cannot send what they wrote
     _slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(HOLDERS_AT_ONCE))
-    _in_progress: set[Version] = field(default_factory=set)  # by a queue, until they are stated
+    _in_progress: set[Version] = field(default_factory=set)  # in some queue, until they are acknowledged
     _count_pause: Backoff = field(default_factory=Backoff)
     _counted_at: object = None  # the catalogue's change counter, and who was away
 
@@ -119,7 +119,7 @@ class ChunkRepair:
         clock, serving = self.catalog.clock, dict[str, asyncio.Task[None]]()
         offset = now - clock.monotonic()
         try:
-            while not self.catalog.writer.own_feed_is_unverified():  # else nothing can be stated
+            while not self.catalog.writer.own_feed_is_unverified():  # recovery mode acknowledges no copy
                 await self._count(now)
                 for holder in sorted(self._queue_lengths.keys() - serving.keys()):
                     serving[holder] = asyncio.create_task(self._serve(holder, now))
@@ -134,7 +134,7 @@ class ChunkRepair:
             await end_all([*serving.values()])
 
     async def _count(self, now: float) -> None:
-        """In the catalogue, since adoption, page recovery and placement add to what is lost too."""
+        """Count the queues in the catalogue: adoption, page recovery and placement add lost versions too."""
         state, began = (self.catalog.reader.change_counter(), frozenset(self.away)), self.catalog.clock.monotonic()
         if state != self._counted_at and self._count_pause.is_over(now):
             self._silent = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
@@ -149,7 +149,8 @@ class ChunkRepair:
                 self._passes.clear()
 
     async def _serve(self, holder: str, now: float) -> None:
-        """Make a pass if the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
+        """Make a pass over a holder's queue when its pause is over. The pause ends early if the catalogue shows new
+        losses or pages, or a sample of the earlier failures succeeds."""
         writer, began = self.catalog.writer, self.catalog.clock.monotonic()
         last, losses = self._passes.setdefault(holder, _Pass()), (self.losses.statements, self._queue_lengths[holder])
         if not last.pause.is_over(now, (losses, frozenset(self.present))):
@@ -168,7 +169,7 @@ class ChunkRepair:
         current.rest.begin(ended, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
 
     async def _repair_batch(self, current: _Pass, versions: deque[Version]) -> None:
-        """Take and fetch versions for a moment."""
+        """Take versions off `versions` and fetch them, for up to `BATCH_SECONDS`."""
         clock, earlier = self.catalog.clock, list(self.reasons)
 
         def due() -> Iterator[tuple[Version, int]]:
@@ -207,9 +208,11 @@ class ChunkRepair:
         self.reasons[version] = reason
 
     async def fetch(self, version: Version, needing: contextlib.AsyncExitStack, absent: Set[str] = frozenset()) -> int:
-        """Fetch the chunks of a version that own nodes lack; its pages are here. None of it is deleted while `needing`
-        is open, in which the caller states the copy. `absent`: members that would only cost a timeout.
-        Returns the bytes fetched. Raises: Unreachable, Full, others."""
+        """Fetch the chunks of a version that own nodes lack; its pages must be here. Returns the bytes fetched.
+
+        The chunks are protected from deletion until `needing` closes; the caller acknowledges the copy before that.
+        `absent`: members that would only cost a timeout. Raises: Unreachable, Full, others.
+        """
         pages = stored_pages(self.catalog.reader, version)
         chunks = chunks_of_pages(pages)
         ids = [id_ for id_, _ in chunks]
@@ -227,7 +230,7 @@ class ChunkRepair:
         return sum(size for _, size in lacking)
 
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
-        """Bring chunks from other homes to own nodes, filling one after the other. The simulation has its own way."""
+        """Bring chunks from other homes to own nodes, filling one after the other. The simulation replaces this."""
         size_bytes = sum(size for _, size in lacking)
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
@@ -246,8 +249,9 @@ class ChunkRepair:
             self._reserved_bytes -= size_bytes
 
     async def _reserve(self, version: Version, size_bytes: int) -> list[NodeRecord]:
-        """The nodes to write to. Files that fit one by one would else fill the disk together, and none be whole.
-        A lock would pass one file in each turn of the event loop, which breaks up their batches. Raises: Full."""
+        """Reserve space, and return the nodes to write to. Otherwise concurrent files that each fit would fill the
+        disk, and none be complete. It takes no lock: that would admit one file per turn of the event loop, and break up
+        their batches. Raises: Full."""
         while True:
             others_bytes = self._reserved_bytes
             nodes = await self.nodes.all_for_writing(version[1], others_bytes + size_bytes)

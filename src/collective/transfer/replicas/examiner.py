@@ -1,11 +1,11 @@
-"""Asks other homes for bytes of the copies that they state of this home's files; only what they show counts.
+"""Audits other homes' copies of this home's files: a copy counts only when its holder returns the bytes asked for.
 
-    new statement --one random segment, of some where there are many--> shown --> the copies count
+    new copies    --one random segment each, of a sample if there are many--> shown --> the copies count
                                           missing --> asked again after growing pauses; meanwhile it is offered again
                                           fetched elsewhere for the answer --> asked again once that ticket has ended
     once a day    --random segments of what counts--> missing twice (`questions`) --> it does not count until shown
 
-It reads as any reader does, so that a home cannot tell these questions from others.
+A challenge is an ordinary read, so the holder cannot tell it from other reads.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from collective.transfer.time_slices import by_count
 
 PROVEN_AT_ONCE = 256  # new copies: as many as arrive in one round of the sender
 ASKED_AT_ONCE = 16
-SAMPLED = 16  # of new copies that arrived together: who lacks a quarter of them passes once in a hundred times
-WATCHED = 16  # first copies of a DataStore that a member shows while others are asked what it reads there
+SAMPLED = 16  # of new copies that arrived together: a holder that lacks a quarter passes once in a hundred times
+WATCHED = 16  # a member's first copies of a DataStore are also checked for reads from other holders
 FIRST_PAUSE_SECONDS = 1.0
 LAST_PAUSE_SECONDS = 600.0
-REST_SECONDS = 1.0  # between daily questions: they disturb nobody
+REST_SECONDS = 1.0  # between two daily challenges, to keep their load low
 SLOW_SEARCH_SECONDS = 0.2  # spent on reading unproven copies of which none was due; then the next search waits …
 SEARCH_PAUSE_FACTOR = 10  # … so many times as long
 
@@ -60,13 +60,13 @@ class _Pause(Backoff):
 
     def __init__(self, asked_at: float = 0.0) -> None:
         super().__init__(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
-        self.asked_at = asked_at  # in vain, the last time
+        self.asked_at = asked_at  # of the last challenge that got no answer
         self.misses = 0
         self.borrowed = 0  # answers for which the bytes were fetched elsewhere
 
     def note(self, answer: ChallengeResult, now: float) -> bool:
-        """Take an answer that showed nothing; whether the copy is missing now. Once may be chance: it was on its way
-        between two disks, or a program there began to read it just then."""
+        """Record an answer that proved nothing. Returns True at the second miss, when the copy counts as missing. One
+        miss may be chance: the chunk was moving between two disks, or a program there had just begun to read it."""
         self.begin(now)
         if answer is ChallengeResult.SILENCE:
             return False
@@ -88,7 +88,7 @@ class Examiner:
     has_ticket_here: Callable[[str, bytes], bool]  # whether a member may read a layout at this home now
     gone_after_seconds: float | None = None  # for so long a home may be away before its copies are made anew
     random: Random = field(default_factory=Random)
-    _known: int = -1  # the counter of members, when they were looked at
+    _known: int = -1  # the `joined` counter when the member list was last read
     _pauses: dict[tuple[str, Version], _Pause] = field(default_factory=dict)  # new copies that were not shown yet
     _silences: dict[str, _Pause] = field(default_factory=dict)  # members that gave no answer
     _search_at: dict[str, float] = field(default_factory=dict)  # member -> when its unproven copies may be read again
@@ -97,7 +97,7 @@ class Examiner:
     _busy: TasksByKey[tuple[str, str], None] = field(default_factory=TasksByKey)
 
     async def tick(self, now: float) -> None:
-        """Start the questions that are due, `now` in monotonic seconds. Returns before it is done."""
+        """Start the challenges that are due, `now` in monotonic seconds. Returns before they end."""
         if self._known != (joined := self.catalog.reader.counters().joined):
             await self._begin_examining()
             self._known = joined
@@ -122,9 +122,10 @@ class Examiner:
                     await self._note_silence(domain)
 
     async def _note_silence(self, domain: str) -> None:
-        """It answers calls, and gives no bytes. After as long as a home may be away it holds nothing that counts.
+        """Record that a connected member returned no bytes. After `gone_after_seconds` of that, its copies stop
+        counting.
 
-        Time in which one of the two homes is off neither counts nor ends the silence.
+        Time in which one of the two homes is off neither adds to the silence nor ends it.
         """
         now = self.catalog.clock.monotonic()
         silence = self._silences.setdefault(domain, _Pause(asked_at=now))
@@ -150,7 +151,7 @@ class Examiner:
         await self._busy.cancel()
 
     async def _begin_examining(self) -> None:
-        """From now on what other members state counts once it was shown."""
+        """Start auditing the new members: from now on their copies count only after a challenge."""
         known = proofs.examined_members(self.catalog.writer)
         for domain in self.catalog.reader.active_members():
             if domain not in known and domain != self.catalog.own_domain:
@@ -162,7 +163,7 @@ class Examiner:
     # ------------------------------------------------------------ new copies
 
     async def _prove_new(self, domain: str) -> None:
-        """Go once through the copies that a member states and has not shown."""
+        """Make one pass over the copies that a member has acknowledged but not proven."""
         after: Version = (b"", b"")
         futile_seconds = 0.0
         while True:
@@ -187,8 +188,8 @@ class Examiner:
     async def _ask_new(
         self, domain: str, questions: Sequence[Challenge], missed: Set[Version]
     ) -> dict[Challenge, ChallengeResult]:
-        """The answers about copies. Of those that were never `missed` a sample speaks for the others when all of it is
-        shown, or most of it was fetched elsewhere for the answer."""
+        """Challenge a member about new copies. Those that were never `missed` are sampled; the rest get the sample's
+        result if all of it is shown, or if the member fetched most of it elsewhere for the answer."""
         answers = dict.fromkeys(questions, ChallengeResult.SHOWN)
         slots = asyncio.Semaphore(ASKED_AT_ONCE)
 
@@ -212,8 +213,8 @@ class Examiner:
         return answers
 
     def _place(self, domain: str, copy: proofs.UnprovenCopy) -> float:
-        """Where to ask: again for what was missing; for other bytes where the last ones were fetched elsewhere, since
-        those may have been kept."""
+        """The position to challenge: the one that was missing last time, else a random one. After a borrowed answer it
+        is random too, since the member may have kept those bytes."""
         if copy.missed_at is None or self._pause(domain, copy.version).borrowed:
             return self.random.random()
         return copy.missed_at
@@ -222,9 +223,9 @@ class Examiner:
         return self._pauses.get((domain, version)) or _Pause()
 
     async def _ask_watched(self, domain: str, question: Challenge, is_missing: bool) -> ChallengeResult:
-        """Ask for bytes of a new copy, and whether the member fetched them elsewhere for the answer: then it has a
-        ticket that it did not have before. One from before is no reproach to a copy that was never missing: media
-        servers read a new file before their own home has it."""
+        """Challenge a new copy, and detect whether the member fetched the bytes elsewhere for the answer: it then has a
+        read ticket that it did not have before. An earlier ticket is suspect only if the copy was missing or borrowed
+        before, because media servers read a new file before their own home has it."""
         source = domain, question.version[0]
         if self._shown_unaided[source] >= WATCHED:
             return await self._ask(domain, question)
@@ -271,7 +272,7 @@ class Examiner:
     # ------------------------------------------------------------ once a day
 
     async def _examine(self, domain: str) -> None:
-        """Ask the questions that are due, one after the other; what waits for its second question comes later."""
+        """Send the daily challenges that are due, one after the other. Repeats of missed ones wait for a later call."""
         examination = self._examinations.get(domain)
         if examination is None:
             examined = proofs.examined_members(self.catalog.writer)[domain]
@@ -303,12 +304,12 @@ class Examiner:
                 self._pauses.pop(key, None)
 
     def _unwanted(self, copies: Iterable[tuple[str, Version]]) -> list[tuple[str, Version]]:
-        """Those that were released or assigned to another member: they are never shown."""
+        """The copies that were released or assigned to another member, and so will never be proven."""
         return [(one, version) for one, version in copies if not is_wanted_at(self.catalog.writer, version, one)]
 
     async def _may_have_borrowed(self, domain: str, version: Version) -> bool:
-        """Whether a member may read a version at another home now, also at one that has not shown its copy yet, or that
-        has not said here that it has one."""
+        """Whether a member has a read ticket for the version at another home. This includes homes whose copy is not yet
+        proven or acknowledged."""
         if self.has_ticket_here(domain, self.catalog.reader.layout(*version).layout_hash):
             return True
         reader = self.catalog.reader
@@ -328,7 +329,7 @@ class Examiner:
     # ------------------------------------------------------------ one question
 
     async def shows_every_chunk(self, domain: str, version: Version) -> bool:
-        """Whether a member gives a segment of each chunk of a version now, and has them itself."""
+        """Whether a member returns a segment of each chunk of a version now, from its own storage."""
         layout = self.catalog.reader.layout(*version)
         count = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         holder = self._holder(domain, version)
@@ -365,7 +366,7 @@ class Examiner:
 
     async def _segment_at(self, domain: str, question: Challenge) -> tuple[int, bytes, bytes, int] | None:
         """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. A page that is not here
-        is part of the question to the member. Raises: NotFound, Corrupt, Unreachable."""
+        is requested from the member, as part of the challenge. Raises: NotFound, Corrupt, Unreachable."""
         layout = self.catalog.reader.layout(*question.version)
         if not layout.pages:
             return None

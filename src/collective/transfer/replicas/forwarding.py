@@ -1,9 +1,9 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 A large chunk is striped over its idle holders in proportion to their speeds, which measures them without probes.
 
-`ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
-home gave its own copy up (`--overflow`), has no room for one, or has no storage at all. It sends the same way
-what lies on an own node that cannot reach that home.
+`ChunkRepair` stores them on an own node. `ReplicaSender` forwards them to another assigned home when this home gave up
+its own copy (`--overflow`), has no space for one, or has no storage at all. It also relays chunks from an own node that
+cannot reach that home.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ SPEED_KEPT_SECONDS = 120.0  # then a holder that was slow or failed is asked aga
 
 
 class _NoHolder(Unreachable):
-    """None gave a chunk."""
+    """No holder returned the chunk."""
 
 
 class Forwarded(NamedTuple):
@@ -67,7 +67,7 @@ class Forwarded(NamedTuple):
 
 
 class _Throughput(NamedTuple):
-    """What a holder's last read showed."""
+    """Of a holder, as measured by its last read."""
 
     speed: float  # in bytes per second
     segments: int = FIRST_SEGMENTS  # of the next read, at most
@@ -76,7 +76,7 @@ class _Throughput(NamedTuple):
 
 @dataclass
 class _Chunk:
-    """One that is being read."""
+    """A chunk that is being read."""
 
     place: tuple[bytes, int, bytes]  # its id, and the index and content of the page that lists it
     encrypted: memoryview
@@ -90,7 +90,7 @@ class _Chunk:
 
 @dataclass
 class RemoteCopies:
-    """What other homes hold."""
+    """Reads chunks from other homes, and forwards them."""
 
     catalog: Catalog
     provider: RpcTicketProvider
@@ -129,7 +129,7 @@ class RemoteCopies:
         holders = [Holder(domain, *version, self.provider, self.connections, clock) for domain in domains]
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         buffer = memoryview(bytearray(min(max((size for _, size in chunks), default=0), MAX_ENCRYPTED_CHUNK_BYTES)))
-        may_stripe = True  # until a chunk is broken: then it has to show whose copy that is
+        may_stripe = True  # until a chunk is corrupt: only a read from one holder shows whose copy is bad
         for id_, size in chunks:
             chunk = _Chunk((id_, page_of[id_], pages[page_of[id_]]), buffer[:size])
             while senders := await self._fill(chunk, holders, whole, striped=may_stripe and size >= LARGE_BYTES):
@@ -149,7 +149,7 @@ class RemoteCopies:
             yield size
 
     async def _fill(self, chunk: _Chunk, holders: list[Holder], whole: list[str], *, striped: bool) -> list[Holder]:
-        """Read a chunk, from the beginning again after a failure; who sent it, or none when all have failed."""
+        """Read a chunk, starting over after a failure. Returns the holders that sent it; [] when all have failed."""
         first, total, senders = 0, math.ceil(len(chunk.encrypted) / ENCRYPTED_SEGMENT_BYTES), list[Holder]()
         while first < total and (able := [one for one in holders if one not in chunk.failures]):
             rates = {one: self._available(one.domain, chunk, whole) for one in (able if striped else senders or able)}
@@ -166,7 +166,7 @@ class RemoteCopies:
         return senders
 
     def _stripes(self, rates: dict[Holder, _Throughput], left: int, most_holders: int) -> Counter[Holder]:
-        """Who is to send how many of the segments that are left: each goes to the holder that has it here first."""
+        """Divide the next segments among holders: each segment goes to the holder that would deliver it first."""
         best, *others = sorted(rates, key=lambda one: -rates[one].speed)
         busy = {*+self._reading, best.domain}
         idle = [one for one in others if rates[one].speed > LAST_RESORT and one.domain in self.present - busy]
@@ -176,10 +176,10 @@ class RemoteCopies:
         return Counter(one for _, one in sorted(arrivals, key=lambda arrival: arrival[0])[:count])
 
     def _available(self, domain: str, chunk: _Chunk, whole: list[str]) -> _Throughput:
-        """What one more read would get of a holder's line."""
+        """The share of a holder's throughput that one more read would get."""
         measured, sharing = self._throughputs.get((domain, chunk.size_class)), self._reading[domain] + 1
         if measured is None or self.catalog.clock.monotonic() >= measured.valid_until:
-            # It is measured with one read. Until then, and until it is heard after a start, the least busy comes first.
+            # One read measures it. Until then, and until gossip reports the member, the least busy holder comes first.
             measured = _Throughput(FAST_SPEED if sharing == 1 and domain in self.present else 1.0)
         speed = measured.speed if domain in whole and domain not in self.away else min(measured.speed, LAST_RESORT)
         return _Throughput(speed / sharing, max(measured.segments // sharing, min(measured.segments, FIRST_SEGMENTS)))
@@ -208,7 +208,7 @@ class RemoteCopies:
         self._throughputs[holder.domain, chunk.size_class] = _Throughput(FAILED, valid_until=until)
 
     def may_send(self, version: Version, member: str) -> bool:
-        """Whether a version that does not count as held here can be had for a member from another home."""
+        """Whether a version that is neither held nor expected here can be forwarded to a member from a third home."""
         is_placed = self.catalog.own_domain in self.catalog.reader.placed_members(*version)
         is_expected = is_placed and not is_missing_here(self.catalog.writer, version)
         return not is_expected and bool({*self.holders(version)} - {member})
@@ -271,7 +271,7 @@ class RemoteCopies:
         chunks: Sequence[tuple[bytes, int]],
         offer: control_pb2.OfferCopyReply,
     ) -> lane_pb2.PushReply:
-        """Do an own node's push for it, with the chunks that `read` gives. Raises: Unreachable, Full and others."""
+        """Push chunks for an own node; `read` gets them from that node. Raises: Unreachable, Full and others."""
         async with aclosing(self._client(offer)) as client:
             there = await client.present(chunks)
             missing = [chunk for chunk in chunks if chunk[0] not in there]
@@ -280,7 +280,7 @@ class RemoteCopies:
         return lane_pb2.PushReply(pushed_bytes=sum(size for _, size in missing), already_there=len(there))
 
     async def arrived(self, offer: control_pb2.OfferCopyReply, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
-        """Which chunks lie on the node that a member named for them; none if it does not say at the first dial."""
+        """Which chunks the offer's node has already; none if the first attempt to ask it fails."""
         with suppress(CollectiveError):
             async with aclosing(self._client(offer, redials=False)) as client:
                 return await client.present(chunks)

@@ -1,7 +1,7 @@
 """Fetches the copies that this home keeps for its own use.
 
 Pinned: all that is below a pin, now or later. Popular: what its mounts read on two days, while a fifth of the nodes'
-room is free; deletion takes these copies first when room is needed.
+capacity is free; deletion removes these copies first when space is needed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class KeptCopies:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     pins_changed: asyncio.Event = field(default_factory=asyncio.Event)  # a `tick` is due
     _not_before: dict[bytes, float] = field(default_factory=dict)
-    _whole: object = None  # the library's state and the pins at which nothing lacked
+    _whole: object = None  # the change counter and the pins when nothing was last missing
     _whole_pins: dict[tuple[bytes, int], object] = field(default_factory=dict)  # each one's `search_state` then
     _search_pause: Backoff = field(default_factory=Backoff)
 
@@ -100,14 +100,14 @@ class KeptCopies:
                     ends_at += SEARCH_PAUSE_FACTOR * (clock() - began)
 
     def _search(self, one: Pinned) -> list[tuple[bytes, int]]:
-        """What a pin lacks. A whole one is not read again for changes in other DataStores and at other homes."""
+        """The versions that a pin lacks. Changes in other DataStores or homes cause no new search of a complete pin."""
         inode, state = (one.store.feed_id, one.number), search_state(self.catalog.writer, one)
         lacking = [] if state == self._whole_pins[inode] else missing_versions(self.catalog.writer, one)
         self._whole_pins[inode] = None if lacking else state
         return lacking
 
     async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
-        """Bring versions (id, size) here and state them in one entry, or keep the reason why that does not work now."""
+        """Fetch versions (id, size) and acknowledge them in one entry. Failures are recorded in `reasons`."""
         absent: set[str] = set()
 
         async def fetch(version: Version, needing: AsyncExitStack) -> int:

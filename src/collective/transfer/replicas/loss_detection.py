@@ -1,9 +1,9 @@
-"""Finds the versions that this home states to hold and its nodes lack, and states them as lost.
+"""Finds the versions that this home has acknowledged but its nodes lack, and declares them lost.
 
-A node reports a state, not an event: a coordinator that was away or restarted learns it all the same. A node does not
-know what was on a disk that was replaced. So after the start of the coordinator or a node, and once a day, everything
-that this home states to hold is compared with one listing of its nodes, while all of them answer. Until that is done
-`unchecked` says how much counts as held on its word alone.
+A node reports its missing chunks as a state, not as events, so a coordinator that was away or restarted learns of them
+too. A node does not know what was on a disk that was replaced. So after the start of the coordinator or a node, and
+once a day, all acknowledged versions are compared with one listing of the nodes, provided all nodes answer. Until then
+`unchecked` counts the versions that are still unverified.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
 
 @dataclass
 class _Comparison:
-    """Compares what this home says it holds with its nodes. A new one replaces it when its results are void."""
+    """The progress of comparing the acknowledged versions with the nodes. It is replaced when its results are void."""
 
     chains: Set[tuple[Any, ...]] = frozenset()  # the epochs that it covers: a new one may bring back what was given up
     due_at: float = 0.0  # of its next round, in monotonic seconds
@@ -92,13 +92,13 @@ class LossDetector:
                 break
 
     def check_soon(self, version: Version) -> None:
-        """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
+        """Check a version whose chunks were not found; the last comparison skipped it if it was still queued."""
         self._reported[version] += 1
 
     @contextlib.contextmanager
     def watching(self, version: Version) -> Iterator[None]:
-        """Around fetching and stating a version. A comparison that begins meanwhile passes over it, although its first
-        chunks may have gone with a disk."""
+        """Wraps the fetch and acknowledgement of a version, and checks it afterwards if a new comparison began
+        meanwhile: that skips the version, although its first chunks may have been lost with a disk."""
         before = self._comparison
         try:
             yield
@@ -111,8 +111,8 @@ class LossDetector:
         self._comparison = _Comparison(chains(self.catalog.writer))
 
     def has_compared(self) -> bool:
-        """Whether what this home says it holds was compared with its nodes, since the start and since the last epoch:
-        until then a home on a new disk counts as a holder of all that it ever wrote. False while a node is away: its
+        """Whether the acknowledged versions were compared with the nodes since the start and since the last epoch.
+        Until then a home on a new disk counts as a holder of all that it ever wrote. False while a node is away: its
         disk may have died since."""
         return self._was_compared() and self._all_nodes_answer()
 
@@ -135,7 +135,7 @@ class LossDetector:
 
     async def _state_losses(self) -> None:
         missing: set[bytes] = set()
-        for node in self.nodes.all():  # it reports for ever what another has again
+        for node in self.nodes.all():  # a node keeps reporting chunks that were repaired onto another one
             self._repaired.setdefault(node.address, set()).intersection_update(node.missing)
             missing |= node.missing - self._repaired[node.address]
         self._affected = {id_: versions for id_, versions in self._affected.items() if id_ in missing}
@@ -156,7 +156,7 @@ class LossDetector:
         self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
 
     async def _compare_some(self, current: _Comparison, now: float) -> None:
-        """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
+        """Compare the next batch of acknowledged versions with the nodes, and declare the incomplete ones lost."""
         reader, writer = self.catalog.reader, self.catalog.writer
         if current.listing is None:
             try:
@@ -172,7 +172,7 @@ class LossDetector:
         wanted = distinct(chunk for chunks in absent.values() for chunk in chunks)
         there = await self.nodes.holding(b"", wanted) if wanted else {}
         lost = [version for version, chunks in absent.items() if any(id_ not in there for id_, _ in chunks)]
-        # released once, and a later epoch took that back; or, looked at when all others were, lost and not had back yet
+        # pages are missing if a later epoch undid a release; at the end, the lost versions are checked for theirs too
         wants_lists = without_list or (not versions and await asyncio.to_thread(self._lost_one_has_no_list))
         if wants_lists and not missing_pages.pages_wanted(reader):
             await self.catalog.change(missing_pages.want_pages)
@@ -210,8 +210,8 @@ class LossDetector:
         return [chunk for chunk in chunks if chunk[0] not in there]
 
     def _follow_chains(self) -> None:
-        """Begin the comparison anew when a feed was set back, or when missing pages, this home's own statements or a
-        DataStore with versions have arrived. A new member or an empty DataStore adds nothing to compare."""
+        """Restart the comparison when a feed was rolled back, or when missing pages, this home's own acknowledgements
+        or a DataStore with versions have arrived. A new member or an empty DataStore adds nothing to compare."""
         current, epochs = self._comparison, chains(self.catalog.writer)
         if current.pages_wanted and current.pages_wanted != missing_pages.pages_wanted(self.catalog.reader):
             self.compare_soon()

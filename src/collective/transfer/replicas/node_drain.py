@@ -59,7 +59,7 @@ class NodeDrain:
         self.nodes.draining = {name: None for name in kept if not name.startswith(UNDONE)}
 
     async def answer(self, caller: Caller, request: control_pb2.DrainNodeRequest) -> control_pb2.DrainNodeReply:
-        """To the owner's command. Raises: as `begin`."""
+        """Handle DrainNode. Raises: as `begin`."""
         self.begin(request.name, undo=request.undo)
         return control_pb2.DrainNodeReply()
 
@@ -83,7 +83,7 @@ class NodeDrain:
         self.nodes.refresh_soon()
 
     def forget(self, address: str) -> None:
-        """The node is out of this home: the next one of that name is used."""
+        """Drop a node that was removed from this home, so that a new node of the same name is not drained."""
         self.nodes.draining.pop(address, None)
         self._due.pop(address, None)
         with suppress(Full, Misconfigured):  # the next tick writes it
@@ -98,7 +98,7 @@ class NodeDrain:
     async def tick(self, now: float) -> None:
         """A round for each node that is due, `now` in monotonic seconds."""
         known = {str(node.address) for node in self.nodes.all()} | {node.address for node in self.nodes.awaited}
-        for address in self._due.keys() - known:  # it is out of this home; its name may be another's soon
+        for address in self._due.keys() - known:  # removed from this home; a new node may get its name
             self.forget(address)
         self._keep(self.nodes.draining)
         for node in self.nodes.all():
@@ -119,7 +119,7 @@ class NodeDrain:
                 self._due.pop(address, None)
 
     async def _move_all(self, node: NodeRecord, *, is_leaving: bool) -> None:
-        """Delete what other nodes have; of one that is leaving, copy the rest. Raises: Full, Unreachable."""
+        """Delete from a node what others have; if it is leaving, copy the rest to them. Raises: Full, Unreachable."""
         others, has_moved = [one for one in self.nodes.all() if one.address != node.address], False
         obstacle: Unreachable | None = None
         async for portion in self._portions(node, twice=is_leaving):
@@ -135,8 +135,8 @@ class NodeDrain:
             self.observer.info("node.emptied", node=str(node.address))
 
     async def _portions(self, node: NodeRecord, *, twice: bool) -> AsyncIterator[Chunks]:
-        """A node's chunks. `twice`: each portion again a minute later, as long as new ones follow. A round over a
-        large disk takes days, and frees it as it goes."""
+        """A node's chunks in batches. With `twice` each batch is repeated a minute later, while new ones remain: a
+        round over a large disk takes days, and should free space as it goes."""
         after, again = b"", deque[tuple[float, Chunks]]()
         while chunks := await self.nodes.client.chunks_after(node, after):
             after = chunks[-1][0]
@@ -150,8 +150,9 @@ class NodeDrain:
     async def move(
         self, node: NodeRecord, chunks: Chunks, others: Sequence[NodeRecord], target: NodeRecord | None = None
     ) -> set[bytes]:
-        """Delete from a node what others have, and copy the rest: to `target`, or to the best node. The ids of what is
-        not there any more; a minute later the rest may be gone too. Raises: Full, Unreachable."""
+        """Delete from a node the chunks that `others` have, and copy the rest to `target`, or to the best node. Returns
+        the ids that are gone from the node; a call a minute later deletes the copied ones. Raises: Full,
+        Unreachable."""
         try:
             left, staying = await self._delete_copied(node, chunks, others)
         except UnreadableChunks:
@@ -166,7 +167,7 @@ class NodeDrain:
         self, node: NodeRecord, chunks: Chunks, others: Sequence[NodeRecord]
     ) -> tuple[dict[bytes, int], list[NodeRecord]]:
         """Returns the sizes of the chunks that are left on the node, and those of the others that stay in use."""
-        async with self._deleting:  # two nodes that chunks leave must not each count on the other one
+        async with self._deleting:  # two draining nodes must not each rely on the other's copy
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
             staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
             here = await self.nodes.client.present_on(node, b"", chunks)
@@ -189,7 +190,7 @@ class NodeDrain:
             raise UnreadableChunks(failure.message, failure.hint) from failure
 
     async def _copy(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
-        """Have the node send chunks to another one; what cannot be read stays, and what is broken is set aside."""
+        """Have the node push chunks to another node. Unreadable chunks stay; the node quarantines corrupt ones."""
         if not chunks:
             return
         size_bytes = sum(size for _, size in chunks)

@@ -1,4 +1,4 @@
-"""Keeps room for new and much opened files on fast storage nodes: what was opened longest ago moves to other nodes.
+"""Keeps space free on fast storage nodes by moving the least recently opened files to other nodes.
 
 New files of media DataStores go to fast nodes first (chunks/placement). Chunks move as when a node is emptied
 (node_drain).
@@ -64,7 +64,7 @@ class NodeTiers:
                 raise
 
     def _longest_unopened(self, there: ChunkIndex, wanted_bytes: int) -> dict[bytes, int]:
-        """Chunks among these that give so much room, of copies for others and of own files."""
+        """`wanted_bytes` of the chunks in `there`, from the least recently opened versions, own or hosted."""
         versions = sorted(
             (opened, version_id, store.feed_id)
             for store in self.catalog.reader.datastores()

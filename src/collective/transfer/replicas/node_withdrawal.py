@@ -46,7 +46,7 @@ class NodeWithdrawal:
         return address == self.nodes.embedded.address
 
     async def consequences(self, address: str) -> control_pb2.RevokeMachineReply:
-        """What this home lacks without the node. It need not answer; the others must, or nothing is known."""
+        """What this home would lose with the node. It need not answer; the others must, or the result is unknown."""
         reply = control_pb2.RevokeMachineReply()
         try:
             others = await self._chunks_elsewhere(address)
@@ -102,8 +102,8 @@ class NodeWithdrawal:
         return next((node.missing for node in self.nodes.all() if str(node.address) == address and node.status), None)
 
     def _lacking(self, there: ChunkIndex, set_aside: frozenset[bytes] | None) -> Iterator[list[Version]]:
-        """Versions that this home has queued or says it holds, and of which chunks may not be there, in portions. Then
-        those that count as lost for a chunk that the node has `set_aside`: a repair of its disk may bring them back."""
+        """In batches: the queued or acknowledged versions that may have chunks outside `there`. Then the versions that
+        count as lost because of a chunk that the node has `set_aside`: a repair of its disk may bring them back."""
         for versions in self._relied_on():
             absent, without_list = self._unlisted(versions, there)
             yield [version for version in versions if absent[version] or version in without_list]

@@ -1,6 +1,6 @@
 """Looks after this home's copies of removed members' DataStores, which no owner offers again or releases.
 
-    stated as lost, and whole on the nodes (a lost database)   stated again
+    declared lost, yet on the nodes (a lost database)          acknowledged again
     a snapshot that fewer than two hosts hold                  fetched, as far as this home may read it
     adopted, and the adopter lacks nothing                     released in the old DataStore
 
@@ -56,7 +56,7 @@ class OrphanedCopies:
                     self.catalog.observer.warning("background.failed", what="orphaned copies", reason=error.message)
 
     async def _release_adopted(self, stores: list[DataStore]) -> None:
-        """Else they would count twice until the daily round of deletion."""
+        """Release the copies that a complete adoption replaces: they would count twice until the daily deletion."""
         reader, writer = self.catalog.reader, self.catalog.writer
         adoptions = [one for store in stores for one in adoptions_of(writer, store) if one.adopted_whole]
         copies = {one.feed_id: copy_totals(reader, "domain", store_id=one.feed_id).get(one.owner) for one in adoptions}

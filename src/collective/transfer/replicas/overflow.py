@@ -1,9 +1,9 @@
 """Sends files away while this home's storage is nearly full, from DataStores that ask for it (`--overflow`).
 
-    opened longest ago --placed on one more home--> copied --each showed a part of every chunk--> placed there alone
+    least recently opened --assigned to one more home--> copied --every chunk audited there--> unassigned here
 
-Deletion then gives the bytes here back. What too few homes hold later goes on to others (forwarding), or is placed
-on this one again, which fetches it.
+Deletion then frees the space here. If such a version later has too few holders, it is forwarded to other homes
+(`forwarding`), or assigned to this home again and fetched back.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.placement import members_without_room
 from collective.wire import feed_pb2
 
-FREE_PART = 10  # one part in so many of the nodes' room is kept free
+FREE_PART = 10  # a tenth of the nodes' capacity is kept free
 LOOK_SECONDS = 60.0  # between two searches for files: each reads every version …
 PAUSE_FACTOR = 20  # … and when something does not fit, so many times as long as the last one took
-WANTED_SECONDS = 3600.0  # for so long room is made for what did not fit
+WANTED_SECONDS = 3600.0  # after a write did not fit, space is freed for it for this long
 NOT_SHOWN_SECONDS = 1200.0  # until other homes are asked again for a file that one did not show
 AWAITED_SECONDS = 600.0  # for a home that is away, or took no more, before a file is sent to another one
 LEAVING_AT_ONCE = 256
@@ -49,9 +49,9 @@ class Overflow:
     leaving: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     """Version -> (DataStore, bytes): on as many other homes as copies are asked for, or on its way there."""
     stuck: dict[bytes, int] = field(default_factory=dict)
-    """DataStore -> how many other homes its files need to leave, where fewer answer and have room."""
+    """DataStore -> how many other homes its files need to leave, where fewer answer and have free space."""
     _opened: dict[bytes, float] = field(default_factory=dict)  # version -> when (seconds since 1970)
-    _wanted: tuple[int, float] = (0, 0.0)  # bytes that did not fit, and until when room is made for them
+    _wanted: tuple[int, float] = (0, 0.0)  # bytes that did not fit, and until when space is freed for them
     _look_at: float = 0.0  # monotonic seconds
     _soonest: float = 0.0  # the same, when something does not fit: programs try again and again
     _not_shown: dict[bytes, float] = field(default_factory=dict)  # version -> not before
@@ -65,7 +65,7 @@ class Overflow:
                 self._opened[version_id] = now
 
     def need_room(self, needed_bytes: int) -> None:
-        """Something did not fit."""
+        """A write of this size did not fit: free that much soon."""
         now = self.catalog.clock.monotonic()
         most = max(needed_bytes, self._wanted[0] if now < self._wanted[1] else 0)
         self._wanted, self._look_at = (most, now + WANTED_SECONDS), min(self._look_at, self._soonest)
@@ -102,13 +102,13 @@ class Overflow:
         return lacking
 
     def _coming_bytes(self, stores: Sequence[DataStore]) -> int:
-        """What will be free without further files."""
+        """The bytes that will be freed by evictions and deletions that are already under way."""
         writer = self.catalog.writer
         given_up = sum(overflow.leaving_bytes(writer, store) for store in stores)
         return leaving(writer).size_bytes + given_up + sum(size for _, size in self.leaving.values())
 
     async def _choose(self, stores: Sequence[DataStore], lacking_bytes: int, now: float) -> None:
-        """Place files on further homes until those that leave give so much room."""
+        """Assign the least recently opened files to further homes, until their eviction will free `lacking_bytes`."""
 
         def look() -> list[tuple[float, bytes, int, DataStore]]:
             found = [(*one, store) for store in stores for one in overflow.longest_unopened(self.catalog.writer, store)]
@@ -135,7 +135,7 @@ class Overflow:
         if self.catalog.writer.is_unverified(store_id):
             return  # nothing is signed there now
         store, placements = self.catalog.reader.store(store_id), []
-        if len(self._others(self.in_step())) < store.replicas:  # else `choose` would set room apart in vain
+        if len(self._others(self.in_step())) < store.replicas:  # else `choose` would reserve space in vain
             self.stuck[store_id] = store.replicas
             return
         full = members_without_room(self.catalog.reader)
@@ -158,21 +158,20 @@ class Overflow:
         return [one for one in members if one != self.catalog.own_domain]
 
     def _able_to_hold(self, version: Version, members: Iterable[str], full: Set[str]) -> list[str]:
-        """Those of these other homes that are there, and hold a version or have room for it."""
+        """The other `members` that are in step, and hold the version or have space for it."""
         there = [one for one in self._others(members) if one in self.in_step()]
         held = self.catalog.reader.holders(*version) if not full.isdisjoint(there) else ()
         return [one for one in there if one not in full or one in held]
 
     def _holders(self, version: Version) -> list[str]:
-        """The other homes that hold a version now, as many as copies are asked for; [] when they are fewer, or when it
-        is not to be here any more."""
+        """`replicas` other homes that hold the version now; [] if there are fewer, or it is not assigned here."""
         placed, replicas = self.catalog.reader.placed_members(*version), self.catalog.reader.store(version[0]).replicas
         in_step = self.in_step()
         there = [one for one in self._others(placed) if holds(self.catalog.writer, version, one, in_step)]
         return there[:replicas] if len(there) >= replicas and self.catalog.own_domain in placed else []
 
     async def _evict_shown(self, stores: Set[bytes]) -> None:
-        """Have those files of these DataStores leave that the others hold and show."""
+        """Give up this home's copy of each leaving version that enough other homes hold and pass an audit for."""
         gone, now, full = 0, self.catalog.clock.monotonic(), members_without_room(self.catalog.reader)
         self._awaited = {version_id: until for version_id, until in self._awaited.items() if version_id in self.leaving}
         for version_id, (store_id, size_bytes) in list(self.leaving.items()):

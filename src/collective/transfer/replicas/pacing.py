@@ -31,7 +31,7 @@ LEAST_BYTES_PER_SECOND = 20_000  # of a connection: a chunk arrives within the t
 
 
 class SpareCapacity:
-    """What readers leave of the uplink. Pure; times are monotonic seconds."""
+    """Estimates the uplink capacity that readers do not use. Pure; times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._sampled_at = -math.inf
@@ -87,7 +87,7 @@ class CopyPacer:
 
     @contextmanager
     def share(self) -> Iterator[int]:
-        """Inside, one more connection carries copies. Gives the bytes per second that it begins with; 0: no limit."""
+        """Count one more connection for copies during the block. Yields its initial bytes per second; 0: no limit."""
         with self._connections:
             yield self._apply()
 

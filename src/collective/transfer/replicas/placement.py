@@ -24,14 +24,15 @@ def choose_hosts(store_id: bytes, replicas: int, others: Sequence[str]) -> list[
 
 @dataclass
 class MemberChooser:
-    """Ranks the members which may hold a version of an own DataStore; a `ChooseMembers`. Those that are not `present`
-    come last, as do those that could not show what they hold: the file might have one copy for so long.
+    """Ranks the members that may hold a version of an own DataStore; a `ChooseMembers`. Members that are not `present`
+    or have failed an audit come last: the file would have one copy until they recover.
 
-    A file that was changed stays where it was: only what changed is sent there. Where too few are sure to have room,
-    those that may have it are chosen too, unless `surely_room` is asked for.
+    A changed file stays on the same members, so that only the changed chunks are sent. If too few members certainly
+    have space, those that may have it are chosen too, unless `surely_room` is set.
 
-    What another member wrote goes to the owner too, whatever the ranking says: the writer pushes to the owner, and
-    the owner to the rest. An owner without storage forwards it from the writer instead (replicas/forwarding).
+    A version that another member wrote is also assigned to the owner, whatever the ranking: the writer pushes to the
+    owner, and the owner to the rest. An owner without storage forwards it from the writer instead
+    (replicas/forwarding).
     """
 
     catalog: Catalog
@@ -65,7 +66,7 @@ class MemberChooser:
             members=[one for one in allowed if one.domain in able or one.domain in (own, writer)],
         )
         chosen = self._ranked(wanted, allowed, earlier)
-        for domain in self._known.keys() & chosen:  # those placed together must not all count on the same room
+        for domain in self._known.keys() & chosen:  # versions of one batch must not all count on the same free space
             there, taken_bytes = self._known[domain], earlier.get(domain, encrypted_bytes)
             self._known[domain] = replace(there, free_bytes=max(0, there.free_bytes - taken_bytes))
             self._offered[domain] -= taken_bytes
@@ -87,8 +88,8 @@ class MemberChooser:
     def _ranked(
         self, wanted: PlacementInput, allowed: Sequence[CandidateMember], earlier: Mapping[str, int]
     ) -> tuple[str, ...]:
-        """As many as wanted of: the writer, those with the version before, those sure to have room, those that may have
-        it, all who are `allowed`."""
+        """`wanted.copies` members, in this order: the writer, holders of the file's previous version, members that
+        certainly have space, members that may have it, all that are `allowed`."""
         staying = [
             one.domain
             for one in wanted.members
@@ -103,7 +104,7 @@ class MemberChooser:
         return tuple(chosen)[: max(1, wanted.copies)]
 
     def _optimistic(self, member: CandidateMember) -> CandidateMember:
-        """With the room that it offers, if that is more: the estimate counts chunks that versions share repeatedly."""
+        """With the free space that it offers, if that is more: the estimate counts shared chunks repeatedly."""
         return replace(member, free_bytes=max(member.free_bytes, self._offered[member.domain]))
 
 
@@ -117,7 +118,7 @@ def members_without_room(reader: Reader) -> frozenset[str]:
 
 
 def _candidate(reader: Reader, member: Member, nodes: NodeDirectory, often_away: bool) -> CandidateMember:
-    """What is known of a member: pledge, nodes and room from its member record."""
+    """What is known of a member: pledge, nodes and free space from its member record."""
     record = member.record
     capacity = sum(node.capacity_bytes for node in record.nodes) if record else 0
     pledge = record.pledge_bytes if record else 0

@@ -9,7 +9,7 @@ Half of them are drawn by files, half by bytes: neither many small files nor one
                                                        --shown--> done
                                                --the holder stated it as lost, and had it back--> it was missing
 
-What a home may just have read elsewhere shows nothing; with that alone it fails.
+Bytes that a holder may just have read from another home prove nothing; if most answers are such, it fails the audit.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from collective.catalog.retention.surplus_copies import Version
 
 DAY_SECONDS = 86_400.0
 QUESTIONS_A_DAY = 32
-MOST_QUESTIONS = 480  # 15 days that are made up
+MOST_QUESTIONS = 480  # catches up on 15 missed days at most
 AGAIN_SECONDS = 1200.0
-FAILED_SHARE = 0.25  # who lacks so much of a day's questions counts as gone
-LEAST_BORROWED = 16  # of a few files all may be open in a player
+FAILED_SHARE = 0.25  # a holder that misses this share of a day's challenges counts as gone
+LEAST_BORROWED = 16  # answers needed for a verdict: of a few files, all may be open in a player
 
 
 class ChallengeResult(Enum):
@@ -119,7 +119,7 @@ class Examination:
         return False
 
     def admit(self, versions: Iterable[Version]) -> None:
-        """The holder stated these anew: what was missing of them was lost indeed, though it has them again."""
+        """The holder acknowledged these versions again, so its misses were real losses: count them as missing."""
         for version in self._suspects.keys() & set(versions):
             self.missing[version] = self._suspects.pop(version).question.place
 

@@ -25,7 +25,7 @@ LEAST_SECONDS = 1.0  # … and after a change
 SURPLUS_SECONDS = 3600.0  # the same for copies beyond those asked for: they wait for members that may be away for long
 SLICE_SECONDS = 0.5  # of one round that places nothing: the home's other upkeep waits meanwhile
 PAUSE_FACTOR = 50  # a search that placed nothing is repeated after so many times its duration, within the hour
-FETCHED_AT_MOST = 8192  # versions of a DataStore that come back here: a statement names all that are not there yet
+FETCHED_AT_MOST = 8192  # versions of a DataStore assigned back here at once: each statement lists all missing ones
 
 
 @dataclass(frozen=True)
@@ -44,16 +44,16 @@ class _Assignment:
 
 @dataclass
 class Rebalancer:
-    """Places versions that found too few members when they were written, once more are there or have room; and takes
-    them from members beyond those asked for, once enough others hold them.
+    """Assigns under-replicated versions to more members once these are available or have space; and unassigns surplus
+    copies once enough other members hold the version.
 
-    A member that is `gone` keeps what is placed on it, and another one gets a copy too. When it returns, its own
-    copy is the surplus one, so a home that is away every weekend costs one transfer.
+    A member that is `gone` keeps its assignments, and another member gets a copy too. When it returns, its own copy is
+    the surplus one, so a home that is away every weekend costs one transfer.
 
     A member is replaced for a version that it lacks and cannot take now (it is silent, or its disk is missing or full),
-    or whose proof it failed. The writer and this home are never replaced; another member is added.
+    or whose audit it failed. The writer and this home are never replaced; another member is added.
 
-    It goes through all of them, in portions: those that no home has room for hold up no other.
+    A search covers all versions in batches, so those that no home has space for do not block the rest.
     """
 
     catalog: Catalog

@@ -1,12 +1,12 @@
 """Accepts copies: answers an owner, or a version's writer, that offers versions to this home.
 
-The host follows the store feed without its key. It takes only what a verified entry places on it, only from the
-DataStore's owner (the owner itself from the version's writer), and only while its pledge and its disks have room. When
-the bytes are there it states so in its own member feed, in one entry for all that arrived together. Only that statement
-makes a copy count, not what the sender believes.
+The host follows the store feed without its key. It accepts only versions that a verified entry assigns to it, only from
+the DataStore's owner (the owner itself from the version's writer), and only within its pledge and its free space. When
+the chunks have arrived it acknowledges them in its own member feed, in one entry for each batch. Only that
+acknowledgement makes a copy count.
 
-Chunks that lay here before are not sent again, unless they are not the sender's to name (catalog/chunk_origins): then
-they count as missing, and the next ticket is for all of them.
+Chunks that are here already are not sent again, unless the sender has no right to refer to them
+(catalog/chunk_origins): then they count as missing, and the next ticket is for sending all chunks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = 4096  # versions
 SAMPLE_AT_MOST = 32  # chunks
 RESERVED_AT_MOST = 16_384  # versions: what twenty senders have on their way at once
-LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
+LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no space for the part that has arrived
 BACKUP_BYTES = 128 * MIB  # a backup's version up to this size is sent beside another large one
 PLEDGE_FULL = "pledged bytes for others and cannot take"  # in that refusal of every release; senders look for it
 LAGGING = "arrived here yet"  # in the refusals of a home that lacks the entry; senders look for it
@@ -73,11 +73,11 @@ class ReplicaReceiver:
         self._origins = ChunkOrigins(self.catalog.writer)
 
     async def offer(self, sender: str, request: control_pb2.OfferCopyRequest) -> control_pb2.OfferCopyReply:
-        """An upload ticket for placed versions, or the word that they are here already. The nodes say so, not what
-        this home stated.
+        """Return an upload ticket for assigned versions, or `already_held` for those that are acknowledged and complete
+        on the nodes.
 
-        One that is offered alone and not taken is an error; of several each has its answer. Raises: Refused, NotFound,
-        Conflict, Full, Unreachable.
+        The refusal of a single version is raised; in a batch each version gets its own answer. Raises: Refused,
+        NotFound, Conflict, Full, Unreachable.
         """
         first = control_pb2.OfferedCopy(
             version_id=request.version_id, layout_hash=request.layout_hash, sealed_bytes=request.sealed_bytes
@@ -155,8 +155,9 @@ class ReplicaReceiver:
             raise
 
     async def _nodes_for_large(self, request: control_pb2.OfferCopyRequest) -> list[NodeRecord]:
-        """What has arrived of a copy, or is left of a broken one, needs no room again. The chunks of one that was never
-        complete are not known here: it goes on while there is any room. Raises: Full, Unreachable."""
+        """Choose the nodes for a large copy. Chunks that are here already, from an interrupted or damaged copy, need no
+        space again. The chunks of a copy that was never complete are not known here, so it continues while a chunk
+        fits. Raises: Full, Unreachable."""
         store_id, version_id, size_bytes = request.store_id, request.version_id, request.sealed_bytes
         layout = self.catalog.reader.layout(store_id, version_id)
         pages = self.catalog.reader.pages(list(layout.pages))
@@ -182,8 +183,9 @@ class ReplicaReceiver:
     async def _found_here(
         self, store_id: bytes, placed: Mapping[bytes, feed_pb2.Layout | CollectiveError]
     ) -> tuple[set[bytes], set[bytes]]:
-        """Those that are whole on this home's nodes, and those of them that it states to hold. The others came with
-        another DataStore, whose folder this one was. The nodes are asked for nothing that may not come from there."""
+        """(The versions that are complete on this home's nodes; those of them that it has acknowledged.) The
+        unacknowledged ones came with another DataStore, of which this one was a folder. Refused versions are not looked
+        up on the nodes."""
         layouts = {id_: layout for id_, layout in placed.items() if isinstance(layout, feed_pb2.Layout)}
         stated = self.catalog.reader.held_layouts(store_id, list(layouts))
         pages = self.catalog.reader.pages([name for layout in layouts.values() for name in layout.pages])
@@ -212,7 +214,7 @@ class ReplicaReceiver:
         completed = [first, *request.others]
         _check_count(completed)
         answers = [control_pb2.CopyAnswer() for _ in completed]
-        wanted: dict[bytes, Chunks] = {}  # of what may come from there: nothing else costs more than a look
+        wanted: dict[bytes, Chunks] = {}  # only of versions that the sender may send: others cost no call to a node
         placed = self._placed_layouts(sender, request.store_id, [copy.version_id for copy in completed])
         layouts: dict[bytes, feed_pb2.Layout] = {}
         for copy, answer in zip(completed, answers, strict=True):
@@ -259,7 +261,7 @@ class ReplicaReceiver:
             await self.catalog.change(note_deleted, (), chunk_ids)  # none is deleted; these are needed
 
     async def _state(self, sender: str, store_id: bytes, whole: dict[bytes, Chunks], pages: dict[bytes, bytes]) -> None:
-        """State that versions are here."""
+        """Acknowledge complete copies in the member feed, and end their reservations."""
         size_bytes = 0
         for version_id, chunks in whole.items():
             reserved = self._reserved.get((store_id, version_id))
@@ -282,7 +284,7 @@ class ReplicaReceiver:
         self.catalog.observer.info("copies.held", sender=sender, versions=len(whole), version=next(iter(whole)).hex())
 
     async def _to_be_shown(self, sender: str, store_id: bytes, there: list[bytes]) -> set[bytes]:
-        """Those of the chunks that are here which the sender may not name before he has sent them."""
+        """The chunks in `there` that the sender must upload all the same, to prove that it has them."""
         theirs, others = await self.nodes.senders(sender, there)
         unknown = [id_ for id_ in there if id_ not in theirs]
         if not unknown:
@@ -294,7 +296,7 @@ class ReplicaReceiver:
     def _placed_layouts(
         self, sender: str, store_id: bytes, version_ids: Sequence[bytes]
     ) -> dict[bytes, feed_pb2.Layout | CollectiveError]:
-        """The layouts of versions that may come from there, or why one may not."""
+        """For each version its layout, or the error that says why this sender may not send it."""
         try:
             store = self.catalog.reader.store(store_id)
         except NotFound:
@@ -308,7 +310,7 @@ class ReplicaReceiver:
         for id_ in version_ids:
             layout, is_placed = known.get(id_, (feed_pb2.Layout(), False))
             if not layout.version_id or sender not in (store.owner, *layout.members[:1]):
-                # one answer: a member that did not write it learns nothing of what is there
+                # the same answer for both: a member that did not write a version must not learn whether it exists
                 reason = f"no version of {sender} with that id has {LAGGING} (if that lasts, see `status` there)"
                 found[id_] = NotFound(reason, "it will be offered again")
             else:

@@ -4,7 +4,8 @@ The catalogue lists what a member lacks of each DataStore. One worker sends many
 (offer, stream from node to node, ask for the statement), another one large version at a time, so that a film on a slow
 line does not delay photos. Two more do the same for the files of backup programs, which wait for their copies. A
 worker's DataStores take turns, and members never wait for each other. A version that is not accepted is offered again
-after a growing pause, and the list goes on. Sending is never given up, and a copy counts only when it was stated.
+after a growing pause, and the list goes on. Sending is never given up, and a copy counts only when the member has
+acknowledged it.
 
 All members share this home's uplink, so second copies go first: a worker defers what another host has or is being sent
 until it reaches the end of its lists.
@@ -52,7 +53,7 @@ BATCH_BYTES = 64 * MIB  # … up to so many bytes: a second at 500 Mbit/s, two m
 MANY_COPIES = 64  # small ones that wait: a folder is being stored, and what follows within …
 LINGER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
 STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
-ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
+ROUNDS_AT_ONCE = 2  # of small ones: while one is being acknowledged the next is on its way
 ROUNDS_PER_MEMBER = 3  # of all its workers: on a thin line, more connections would outlast their tickets
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 DEFERRED_AT_MOST = 65_536  # by a worker, in 3 MB; further ones go in the order of the list
@@ -119,7 +120,7 @@ class _Worker:
     retries: int = 0  # rounds since the list had its turn
     member_backoff: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
-    too_large: dict[int, bytes] = field(default_factory=dict)  # the ids of those that found no room, by number
+    too_large: dict[int, bytes] = field(default_factory=dict)  # the ids of those refused for lack of space, by number
     has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
     deferred: deque[int] = field(default_factory=deque)  # numbers of third and further copies, up to `cursors`
@@ -221,7 +222,7 @@ class ReplicaSender:
         }
 
     def full_for(self, version_id: bytes) -> set[str]:
-        """Members that had no room for a version when it was last offered."""
+        """Members that had no space for a version when it was last offered."""
         return {worker.member for worker in self._workers.values() if version_id in worker.too_large.values()}
 
     async def close(self) -> None:
@@ -229,7 +230,7 @@ class ReplicaSender:
         await self._busy.cancel()
 
     async def _work(self, worker: _Worker) -> None:
-        """Go on in a member's lists to their ends."""
+        """Send what a worker's lists have beyond its cursors, the deferred copies last."""
         member = worker.member
         try:
             if (room_bytes := self.own_room_bytes()) < worker.own_room_bytes / 2:
@@ -255,7 +256,8 @@ class ReplicaSender:
             worker.bytes_per_second = min(worker.bytes_per_second, RESTED_BYTES_PER_SECOND)
 
     async def _finish(self, member: str) -> None:
-        """All that can be sent to a member was sent: nothing fails, and no withdrawal cuts a transfer short."""
+        """Run when a member's lists are done: clear its failure, and withdraw the assignments of versions that no file
+        refers to. No transfer is under way that a withdrawal could cut short."""
         self.reasons.pop(member, None)
         now = self.catalog.clock.monotonic()
         if now >= self._withdraw_at.get(member, now):
@@ -341,7 +343,8 @@ class ReplicaSender:
     def _defer_third_copies(
         self, worker: _Worker, found: Sequence[MissingCopy], copies: Iterable[_Copy]
     ) -> Iterator[_Copy]:
-        """Defer the others. Each is judged when its round is put together, so a faster member gets more of them."""
+        """Yield the second copies, and defer the others. Each is judged when its batch is formed, so a faster member
+        gets more second copies."""
         reader, version_ids = self.catalog.reader, [missing.version_id for missing in found]
         held_twice = {
             store_id: reader.held_by_two(store_id, version_ids, set())
@@ -379,7 +382,7 @@ class ReplicaSender:
         worker.rounds.take(self.catalog.clock.monotonic())
 
     def _next(self, worker: _Worker) -> list[MissingCopy]:
-        """What is offered again, else what follows in the list; none at its end."""
+        """The next round: retries that are due, else the next versions in the lists; [] at their end."""
         if worker.retries >= RETRIES_IN_A_ROW and (found := self._take_from_lists(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
@@ -403,8 +406,8 @@ class ReplicaSender:
         return taken
 
     def _peek(self, worker: _Worker) -> list[MissingCopy]:
-        """The next versions that wait for no retry, beginning with the DataStore whose turn it is. The worker's
-        positions pass only what it does not send."""
+        """The next versions that wait for no retry, beginning with the DataStore whose turn it is. The cursors advance
+        only past versions that are skipped."""
         listed = partial(holdings.missing_copies, self.catalog.writer, worker.member)
         upcoming: list[MissingCopy] = []
         for store_id, least, greatest in worker.lists():
@@ -423,8 +426,8 @@ class ReplicaSender:
         self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _postpone(self, worker: _Worker, missing: MissingCopy, reason: str) -> None:
-        """Of many refused versions, one in a minute is logged. On a slow line offers overtake their entries: that is
-        logged only when it lasts."""
+        """Schedule the retry of a refused version. Of many refusals, one a minute is logged. On a slow line offers
+        overtake their entries: that is logged only when it lasts."""
         now = self.catalog.clock.monotonic()
         worker.postpone(missing.number, now)
         self.reasons[worker.member] = reason
@@ -437,7 +440,7 @@ class ReplicaSender:
     def _load_copies(
         self, member: str, found: Sequence[MissingCopy], on_unreadable: Callable[[MissingCopy, str], None]
     ) -> Iterator[_Copy]:
-        """Those whose pages are here; `on_unreadable` gets each of the others, with the reason."""
+        """Load the layout and pages of each version; `on_unreadable` gets those that lack them, with the reason."""
         layouts: dict[Version, feed_pb2.Layout] = {}
         for store_id in {missing.store_id for missing in found}:
             version_ids = [missing.version_id for missing in found if missing.store_id == store_id]
@@ -463,7 +466,7 @@ class ReplicaSender:
                 on_unreadable(missing, error.message)
 
     def _lacking_bytes(self, member: str, missing: MissingCopy, layout: feed_pb2.Layout, pages: Sequence[bytes]) -> int:
-        """The encrypted bytes that a member lacks which holds another content of the same file."""
+        """The encrypted bytes that a member lacks, given the earlier version of the same file that it holds."""
         held = holdings.earlier_held(self.catalog.writer, missing.store_id, missing.version_id, member)
         earlier = self.catalog.reader.layout(missing.store_id, held).pages if held is not None else ()
         new = [page for name, page in zip(layout.pages, pages, strict=True) if name not in earlier]
@@ -512,7 +515,8 @@ class ReplicaSender:
         return len(refused) < len(copies)
 
     async def _send(self, worker: _Worker, copies: Sequence[_Copy]) -> dict[bytes, str]:
-        """One round of calls; the versions that were not taken, with why. Raises: what concerns one or all of them."""
+        """One round of offer, push and completion. Returns the reason for each refused version. Raises: errors that
+        concern the whole round, or its only version."""
         member, store_id = worker.member, copies[0].missing.store_id
         holding = await self._holding(store_id, _chunks_of(copies))
         refused = {
@@ -553,7 +557,7 @@ class ReplicaSender:
         return refused
 
     async def _holding(self, store_id: bytes, chunks: Chunks) -> dict[bytes, NodeRecord]:
-        """Where chunks lie, of the nodes that answer. Raises: Unreachable (they just fell silent)."""
+        """Each chunk's own node, among those that answer. Raises: Unreachable (all have just stopped answering)."""
         try:
             return await self.nodes.holding(store_id, chunks)
         except Unreachable:
@@ -597,10 +601,11 @@ class ReplicaSender:
             self._refused_at[member] = first, now
 
     async def _transfer(self, push: _Push) -> control_pb2.CompleteCopyReply:
-        """Send the chunks of accepted copies, and ask for the statement.
+        """Send the chunks of accepted copies, and ask the member to acknowledge them.
 
-        On a slower line than a ticket allows for, the copies are offered again for a new ticket before the old one
-        ends: the chunk that is on its way then would be refused. The node stays: it has what arrived before.
+        On a line that is slower than a ticket allows for, the copies are offered again for a new ticket before the old
+        one expires; otherwise the chunk in flight would be refused. The target node stays the same, since it has the
+        earlier chunks.
         """
         member, copies = push.worker.member, push.copies
         complete = partial(self.coordinators.call, member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)

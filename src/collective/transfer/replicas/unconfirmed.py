@@ -1,6 +1,6 @@
 """Asks whose copies can be relied on, before something is destroyed because they exist.
 
-Statements do not tell: a dead disk states no loss, and a home on a new one signs nothing until it is recovered.
+Acknowledgements are not enough: a dead disk reports no loss, and a home on a new one signs nothing until recovered.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Changes taken in or sent to their owner, uploads, and the leases and inode numbers that mounts hold."""
+"""Commits changes or sends them to their owner; uploads; the leases and inode numbers that mounts hold."""

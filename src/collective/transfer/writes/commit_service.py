@@ -5,7 +5,7 @@
     ... compare-and-set: behind what is queued -> owner, nothing is queued -> outcomes, or Unreachable
     own, unverified:    as another member's, whose owner is away until the feed is verified
 
-Submitting the same operation twice changes nothing: its id is absorbed once, by the owner.
+Submitting the same operation twice changes nothing: the owner applies each id once.
 
 A change that can never be committed is isolated and refused, so that it does not block others. Refused changes of this
 home are kept where `collective pending` lists them: the mount reported success to its programs long before.
@@ -82,7 +82,7 @@ class _Batch:
 
 @dataclass
 class CommitService:
-    """Takes operations in. Those that wait to be committed to one DataStore at the same time share an entry."""
+    """Accepts operations. Those that wait for the same DataStore at the same time are committed in one entry."""
 
     catalog: Catalog
     leases: LeaseService
@@ -115,9 +115,11 @@ class CommitService:
         shown: bool = False,
         can_upload_again: bool = True,
     ) -> submit_pb2.SubmitReply:
-        """Commit or queue changes of this home's own mounts and commands. `session`: the mount's, whose leases stay.
-        `shown`: the caller shows compare-and-set changes until the database does. Without `can_upload_again`, a node
-        that is away is trusted to have its chunks: the caller would send a file's rename without the refused content.
+        """Commit or queue changes of this home's own mounts and commands.
+
+        `session`: the calling mount's, whose leases are not recalled. `shown`: the caller itself shows compare-and-set
+        changes until the database has them. Without `can_upload_again`, a node that is away is trusted to have its
+        chunks: after a refusal the caller would send a file's rename without its content.
 
         Raises: NotFound (no such DataStore), Refused (too many), Unreachable (compare-and-set: owner or a lease's
         holder away), Conflict (chunks of a content are gone).
@@ -178,8 +180,8 @@ class CommitService:
         await self.catalog.write(lambda: None)  # the writer thread works in order
 
     def _refuse_missing(self, store_id: bytes, operations: Sequence[Change], missing: set[bytes]) -> None:
-        """A node that does not answer may never come back, and the writer drops its bytes after the commit. Raises:
-        MissingChunks when the writer can send one of these chunks again, or this home has deleted one."""
+        """Raise MissingChunks if the writer can upload one of the `missing` chunks again, or this home has deleted one.
+        A node that does not answer may never come back, and the writer drops its bytes after the commit."""
         new = (
             one for one in operations if one.pages and not (one.content_discarded or self._is_accepted(store_id, one))
         )
@@ -230,7 +232,7 @@ class CommitService:
     async def _changing(
         self, session: int | None, store: DataStore, operations: Sequence[Change], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
-        """Prevent that other sessions change the same directories from memory."""
+        """Recall other sessions' leases on the operations' directories, and grant none during the block."""
         directories = touched_directories(store.feed_id, operations)
         if session is None:
             directories |= ordering_directories(store.feed_id, operations)
@@ -306,14 +308,14 @@ class CommitService:
         replies = []
         for result in await asyncio.gather(*(batch.done for batch in batches), return_exceptions=True):
             if isinstance(result, BaseException):
-                raise result  # what was committed beside it is absorbed when all of it is handed in again
+                raise result  # a retry of the whole call skips the batches that were committed
             replies.append(result)
         return _joined(replies)
 
     async def _drain(self, store_id: bytes, waiting: deque[_Batch]) -> None:
         """Commit waiting batches in order, until none waits."""
         try:
-            await asyncio.sleep(0)  # a caller that hands in at the same moment comes along
+            await asyncio.sleep(0)  # lets concurrent callers join the first entry
             while waiting:
                 group = _take_group(waiting)
                 try:
@@ -339,8 +341,8 @@ class CommitService:
         return True
 
     async def _commit_alone(self, store_id: bytes, batch: _Batch) -> None:
-        """Commit one batch. A change that can never be committed is isolated and refused; the caller of a
-        compare-and-set batch gets the error instead, as every caller gets those that may pass."""
+        """Commit one batch. A change with a permanent error is isolated by bisection and refused. The caller gets the
+        error instead if the batch is compare-and-set, or the error is transient."""
 
         async def write(operations: Sequence[Change]) -> Reply | CollectiveError:
             try:
@@ -394,7 +396,7 @@ class CommitService:
         return Reply(outcomes=outcomes, position=position)
 
     def _reportable(self, error: Exception, batch: _Batch) -> CollectiveError:
-        """The error as a CollectiveError; unexpected ones are reported, and tell other members nothing."""
+        """The error as the batch's caller may see it. Unexpected ones are logged; other members get no details."""
         if isinstance(error, CollectiveError):
             return error if batch.actor_domain == self.catalog.own_domain else error.for_others()
         self.catalog.observer.error("submit.unexpected", kind=type(error).__name__, reason=str(error))

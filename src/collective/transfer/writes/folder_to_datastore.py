@@ -3,7 +3,7 @@
 The new DataStore lists the same chunks. So the homes that hold them have them already, and nothing is sent again. Only
 the keys of the chunks are encrypted anew, since who may read the new DataStore need not read the old one.
 
-    mounts hand in what they changed there -> one transaction: the DataStore with all names and contents stands over the
+    mounts submit their changes there -> one transaction: the DataStore, with all names and contents, covers the
     folder, then the folder's names are removed -> other homes show the one, then the other
 
 In the old DataStore the files count as removed, and are kept there for as long as other removed files.
@@ -40,13 +40,13 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 LIST_NAMES = 1000
 MAX_NAMES = 50_000  # the coordinator changes nothing else meanwhile: half a minute
-MAX_SCANS = 8  # for files that come while mounts hand in what they changed
+MAX_SCANS = 8  # for files that appear while mounts submit their changes
 WRITING_SECONDS = 600.0  # a file that was not closed, and has not changed for so long, has lost its writer
 
 
 @dataclass(frozen=True)
 class FolderToDataStore:
-    """The driver: no mount changes the folder from memory meanwhile."""
+    """Recalls the mounts' leases in the folder, then runs the transaction."""
 
     catalog: Catalog
     leases: LeaseService
@@ -67,7 +67,7 @@ class FolderToDataStore:
         store, folder = _folder_at(self.catalog.writer, request.path)
         tree = self.catalog.reader.tree
         place = tree.place_of(folder.ino)
-        recalled: set[int] = set()  # what no mount changes from memory
+        recalled: set[int] = set()  # inodes on which no mount has a lease
         found = {folder.number, *((tree.get(place[0]).number,) if place is not None else ())}
         async with AsyncExitStack() as changing:
             for _ in range(MAX_SCANS):
@@ -76,7 +76,7 @@ class FolderToDataStore:
                     break
                 directories = {(store.feed_id, number) for number in found - recalled}
                 await changing.enter_async_context(self.leases.changing(None, directories, compare_and_set=True))
-                recalled |= found  # but for what mounts made there, and have handed in for this
+                recalled |= found  # the recall may have flushed new inodes, so scan again
             else:
                 raise Conflict("files are being written in this folder", "try again when that is done")
             return await self.catalog.change(lambda writer: _Splitting(writer, request, self.actor, now).run())
@@ -99,8 +99,8 @@ def _folder_at(writer: FeedWriter, path: bytes) -> tuple[DataStore, Node]:
 
 
 def _below(tree: JoinedTree, top: Node) -> Iterator[tuple[Node, bytes, Node]]:
-    """(folder, name, node) of everything in a folder, what stands in it before what lies deeper; DataStores inside stay
-    where they are. Raises: Refused (too many)."""
+    """(folder, name, node) of everything below a folder, parents before children, without nested DataStores. Raises:
+    Refused (too many)."""
     folders, count = [top], 0
     while folders:
         folder, after = folders.pop(), b""
@@ -149,7 +149,7 @@ class _Splitting:
                 raise Conflict(f"{path_text(name)} is being written", "try again when it is closed")
 
     def _move_grants(self, old: DataStore, new: DataStore) -> None:
-        """Those on the folder and below it move; those on a folder above count in both DataStores."""
+        """Move the grants on the folder and below it to the new DataStore; copy those on a folder above it."""
         on_folders = [one for one in self._writer.reader.grants(old.feed_id) if not path_covers(one.path, old.path)]
         inside = [one for one in on_folders if path_covers(new.path, one.path)]
         above = [one for one in on_folders if one not in inside and path_covers(one.path, new.path)]
@@ -162,7 +162,7 @@ class _Splitting:
         return Planner(self._writer, store, id_, self._actor, self._now)
 
     def _fill(self, new: DataStore, old: DataStore, folder: Node, found: list[tuple[Node, bytes, Node]]) -> None:
-        """All names and contents; at the end the dates of folders, which what was made in them has changed."""
+        """Create all names and contents. Folders get their times last, since creating entries changes them."""
         plan = self._plan(new)
         numbers = {folder.number: ROOT_NUMBER}
         for xattr, value in plan.tree.xattrs(folder.ino).items():

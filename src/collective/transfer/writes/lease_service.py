@@ -56,10 +56,10 @@ _SESSION = "lease session"
 class LeaseService:
     """Grants directory leases to this home's own mounts.
 
-    `out_before`: an earlier run ended with leases out. `mark(True)` is called before the first lease is granted,
-    `mark(False)` when none is out any more; the mark must survive a crash of this process, and `mark` raises nothing.
-    `space` is what this home's nodes have. `journals` are those on the disk that are not empty: whether a process has
-    each one's lock.
+    `out_before`: an earlier run ended with outstanding leases. `mark(True)` is called before the first lease is
+    granted, `mark(False)` when none is outstanding; the mark must survive a crash of this process, and `mark` raises
+    nothing. `space` returns the space of this home's nodes. `journals` returns, for each non-empty journal on the disk,
+    whether a process has its lock.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class LeaseService:
             self._journal_open.set()
 
     async def until_journal_open(self, timeout_seconds: float) -> None:
-        """Return when a look finds a journal open (`orphaned_journals`), or when the time is over."""
+        """Return when `look` finds an open journal (see `orphaned_journals`), or after the timeout."""
         self._journal_open.clear()
         await is_set_within(self._journal_open, timeout_seconds)
 
@@ -206,8 +206,8 @@ class LeaseService:
     async def changing(
         self, session: int | None, directories: Iterable[Directory], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
-        """No other mount changes these directories from memory meanwhile. Raises: Unreachable (compare-and-set, holder
-        silent)."""
+        """Recall other sessions' leases on these directories, and grant none during the block. Raises: Unreachable
+        (compare-and-set only: a holder keeps its lease, a journal stays open, or the coordinator is stopping)."""
         touched = set(directories)
         self.table.begin(touched)
         try:
@@ -245,7 +245,8 @@ class LeaseService:
                 return next(filter(None, reasons), "" if all_claimed else _SILENT)
 
     async def _flush(self, session: int, connection: DataConnection, request: control_pb2.FlushMountsRequest) -> str:
-        """Passes over a mount that is too old to know the call, or was suspended while it rested."""
+        """Ask one mount to flush. Returns why changes stay unsent; "" also if the mount is too old to know the call, or
+        was suspended without leases."""
         seconds = FLUSH_SECONDS if request.awaits_uploads or request.awaits_backlog else RECALL_SECONDS
         call = asyncio.ensure_future(FLUSH.ask(connection, request, seconds))
         try:
@@ -267,7 +268,7 @@ class LeaseService:
             await end_all([call])
 
     def is_left_alone(self, directory: Directory) -> bool:
-        """Whether no mount has made names in the directory from memory, or is about to."""
+        """Whether no mount holds or awaits the directory's lease, and no open journal may have names in it."""
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
 
     def created(self, session: int, made: Iterable[Directory]) -> None:
@@ -312,7 +313,8 @@ class LeaseService:
     # ------------------------------------------------------------ recalls
 
     def _recall_oldest(self, session: int) -> None:
-        """Follows every grant: leases that pile up would be recalled all at once, which stalls both processes."""
+        """Recall a session's leases over the limit. Call it after every grant: leases that pile up would be recalled
+        all at once, which stalls both processes."""
         self._start_batches(session, self.table.over_limit(session))
 
     def _start_batches(self, session: int, directories: Iterable[Directory]) -> None:
@@ -358,7 +360,7 @@ class LeaseService:
             self._wake()
 
     async def _send_recall(self, connection: DataConnection, session: int, directory: Directory) -> bool:
-        """Recall the lease over the holder's connection; whether it was given up. A failed call closes that."""
+        """Recall the lease over the holder's connection; whether it was given up. A failure closes the connection."""
         request = lane_pb2.RecallRequest(store_id=directory[0], inode=directory[1])
         call = asyncio.ensure_future(RECALL.ask(connection, request, RECALL_SECONDS))
         try:
@@ -420,7 +422,8 @@ class LeaseService:
 
 
 def _patience_seconds(request: control_pb2.FlushMountsRequest) -> float:
-    """For a silent mount: a busy machine is no reason to fail. `put`, which alone asks for open files, goes on."""
+    """How long a flush waits for a silent mount: a busy machine is no reason to fail. `put`, the only caller that asks
+    for open files, does not wait."""
     return COMPARE_AND_SET_WAIT_SECONDS if request.awaits_uploads and not request.open_files else 0.0
 
 

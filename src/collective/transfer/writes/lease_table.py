@@ -74,7 +74,7 @@ class LeaseTable:
     # ------------------------------------------------------------ sessions
 
     def open(self, session: int, now: float) -> None:
-        """A mount's connection is there."""
+        """Begin the session of a mount that has connected."""
         self._sessions[session] = _Session(expires=now + TERM_SECONDS)
 
     def renew(self, session: int, now: float) -> bool:
@@ -99,7 +99,7 @@ class LeaseTable:
         return True
 
     def end(self, session: int, now: float, *, closed_by_mount: bool) -> None:
-        """The connection ended. `closed_by_mount`: by the mount's side, so that it counts on no lease any more."""
+        """The connection ended. If `closed_by_mount`, the mount relies on no lease, so they are free at once."""
         state = self._sessions.get(session)
         if state is None:
             return
@@ -127,7 +127,7 @@ class LeaseTable:
 
     @contextmanager
     def wanting(self, directory: Directory) -> Iterator[None]:
-        """A mount waits for the lease meanwhile."""
+        """Record, during the block, that a mount waits for the lease."""
         self._wanted[directory] += 1
         try:
             yield
@@ -145,8 +145,8 @@ class LeaseTable:
         return now >= self.quiet_until and directory not in self._wanted and self.holder(directory, now) is None
 
     def created(self, session: int, directory: Directory, now: float) -> None:
-        """A new directory or file is leased to its maker's session. Called before the creation is committed: no other
-        process can know its number yet."""
+        """Lease a new directory or file to the session that creates it. Call it before the creation is committed: no
+        other process can know the number yet."""
         if self.lapses_in(session, now) and self.holder(directory, now) in (None, session):
             self._grant(session, directory, now)
 
@@ -177,7 +177,7 @@ class LeaseTable:
         return session
 
     def hold_left(self, directory: Directory, now: float) -> float:
-        """How long the holder keeps it at least, in seconds."""
+        """Seconds until the holder has had the lease for `MINIMUM_HOLD_SECONDS`."""
         session = self._holders.get(directory)
         if session is None:
             return 0.0

@@ -1,7 +1,7 @@
 """Names reserved for operations on their way to this home. Pure; `reservation_service` drives it.
 
-A mount of another member that creates a name exclusively has it reserved, answers its program, and sends the operation
-afterwards, in its turn.
+For an exclusive create, another member's mount reserves the name here, answers its program, and sends the operation
+later, in order with its other changes.
 
     free --reserve--> reserved --the operation is committed, or given up, or its time is over--> free
 
@@ -27,7 +27,7 @@ RESERVED_SECONDS = 15.0
 """An operation takes well under a second to arrive. Longer would keep mounts of this home from the directory's lease
 when the other home is gone."""
 
-NAMES_PER_MEMBER = 1024  # a member whose line takes longer for so many creates the next ones by compare-and-set changes
+NAMES_PER_MEMBER = 1024  # beyond so many reservations, a member creates names by compare-and-set changes
 
 RELEASED_SECONDS = 10.0  # by then the entry of a removal has reached the other homes
 RELEASED_NAMES = 4096
@@ -131,8 +131,8 @@ class NameReservations:
 
     @contextmanager
     def committing(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[ReservedNames]:
-        """The reservations that operations of one commit have to respect. Their own are over when it succeeds; until it
-        ends no name that they make is reserved."""
+        """Wraps one commit, and yields the reservations on the names that its operations create. During the block these
+        names cannot be newly reserved; if it succeeds, the operations' own reservations end."""
         places = {place for change in operations if (place := new_name(change.operation)) is not None}
         names = {(store_id, place) for place in places}
         self._committing |= names

@@ -25,7 +25,7 @@ STOCK_COUNT = 32_768  # at least as many files can be made in each DataStore whi
 COMMAND_COUNT = 1024  # what a command that makes many files finds at least
 LENT_AT_MOST = 16_384  # to one mount or command at a time
 CALL_TIMEOUT_SECONDS = 5.0
-PAUSE_SECONDS = 5.0  # between two askings of an owner who gave none, and two counts of the stock
+PAUSE_SECONDS = 5.0  # before an owner who gave none is asked again, and between two counts of the stock
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class NumberStock:
                 await self._try_fetch(store)
 
     async def fill(self, store: DataStore) -> None:
-        """See to it that a command finds numbers, if that is possible now."""
+        """Fetch numbers for a command if the stock is low and the owner can be reached."""
         await self._note_use(store)
         if self._runs_low(store, COMMAND_COUNT):
             await self._try_fetch(store)
@@ -97,7 +97,7 @@ class NumberStock:
     # ------------------------------------------------------------ inside
 
     def _with_write_grants(self, stores: list[DataStore]) -> list[DataStore]:
-        """Those in which any member may write. Most are shared for reading, and cost no query of their own."""
+        """The DataStores that have a WRITE grant. Most are shared only for reading, and need no query of their own."""
         paths = {
             owner: [grant.path for grant in self.catalog.reader.grants_of(owner) if feed_pb2.WRITE in grant.rights]
             for owner in {store.owner for store in stores}

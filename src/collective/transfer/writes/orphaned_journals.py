@@ -26,13 +26,13 @@ class OrphanedJournals:
         self._claimed: dict[int, int] = {}  # session -> journal
         self._unclaimed: dict[int, float] = {}  # journal -> since when
         self.count = 0
-        """Of the journals that are not empty."""
+        """How many journals are not empty."""
         self.orphaned = False
         """Whether a recovery process is needed."""
         self.open = False
-        """Whether names may be taken that are not known."""
+        """Whether a journal may hold names that the coordinator does not know."""
         self.all_claimed = True
-        """Whether a process answers for every journal, at the last look."""
+        """Whether every journal was claimed, at the last `look`."""
 
     def claim(self, session: int, journal: int) -> None:
         """The session's mount has the journal, and said what is unsent in it. It counts from the next look on."""
@@ -43,7 +43,7 @@ class OrphanedJournals:
         self._claimed.pop(session, None)
 
     def look(self, journals: Mapping[int, bool], now: float) -> None:
-        """What lies on the disk: whether a process has the lock of each journal that is not empty."""
+        """Update the state from the disk. `journals`: for each non-empty journal, whether a process has its lock."""
         claimed = set(self._claimed.values())
         self._unclaimed = {
             number: self._unclaimed.get(number, now)

@@ -52,7 +52,7 @@ OPERATIONS_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
 COMPARE_AND_SET_SECONDS = 10.0  # for what is queued before a compare-and-set change
 ANSWER_SECONDS = 3.0  # a caller waits this long for an owner who answered last time
-LOOK_SECONDS = 0.25  # how often a pause looks whether the owner was met again
+LOOK_SECONDS = 0.25  # how often a pause checks whether the owner is reachable again
 
 
 @dataclass
@@ -60,7 +60,7 @@ class _Queue:
     """The queue of one DataStore. `lock` is held while something is being sent."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    answered: bool = True  # the owner did, last time it was asked
+    answered: bool = True  # the owner answered the last call
     is_declined: bool = False  # the owner was reached, and has been unable to commit since
     life: int = 0  # what `reachable` returned last for the owner
     waiters: WeakValueDictionary[bytes, asyncio.Future[Answer]] = field(default_factory=WeakValueDictionary)
@@ -123,7 +123,7 @@ class OutboxSender:
             if needless := await asyncio.to_thread(needless_changes, self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
         for store in stores:
-            if not self._queues[store.feed_id].lock.locked():  # else an answer of the earlier life may yet be noted
+            if not self._queues[store.feed_id].lock.locked():  # else an answer from before its restart may yet arrive
                 await self._requeue_after_absence(store)
         for store_id in outbox.stores_with_work(self.catalog.writer):
             self._wake(store_id)
@@ -136,8 +136,7 @@ class OutboxSender:
         await self._noting.ended()
 
     def life(self, store: DataStore) -> int:
-        """0 while the owner cannot commit changes to a DataStore, else a number that differs in each of the owner's
-        lives."""
+        """0 while the owner cannot commit changes to a DataStore, else the owner's incarnation number."""
         if store.owner == self.catalog.own_domain:
             return 0 if self.catalog.writer.is_unverified(store.feed_id) else 1
         return self.reachable(store.owner)
@@ -181,7 +180,7 @@ class OutboxSender:
         await self._noting.ended()
 
     async def _note_done(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
-        """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
+        """Show the changes that the owner committed at once, without waiting for gossip to bring their entry."""
         reader = self.catalog.reader
         # the entry of a feed that this home does not follow never arrives
         if store.feed_id in reader.heads() and not reader.has_entry(store.feed_id, position):
@@ -191,7 +190,7 @@ class OutboxSender:
             )
 
     async def _note_later(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
-        """As `_note_done`; where that fails the entry shows it."""
+        """`_note_done` in the background. If it fails, the changes show when their entry arrives."""
         try:
             await self._note_done(store, done, position)
         except CollectiveError as error:
@@ -199,7 +198,7 @@ class OutboxSender:
 
     @asynccontextmanager
     async def _after_queued_changes(self, store: DataStore) -> AsyncIterator[None]:
-        """Hold the gate, as soon as nothing is queued before us. Raises: Unreachable."""
+        """Hold the queue's lock, once all queued changes are sent. Raises: Unreachable."""
         queue = self._queues[store.feed_id]
         with suppress(TimeoutError):
             async with asyncio.timeout(COMPARE_AND_SET_SECONDS) as waiting:
@@ -240,7 +239,7 @@ class OutboxSender:
                 queue.answered = False
                 self._log.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
             except Exception as error:
-                # what waits must not be stuck for ever because of one surprise; it is reported loudly and tried again
+                # an unexpected error must not block the queue for ever: log it and retry
                 queue.answered = False
                 self.catalog.observer.error("forward.unexpected", error=f"{type(error).__name__}: {error}")
             await self._pause(self.catalog.reader.store(store_id), pause.next())
@@ -339,7 +338,7 @@ class OutboxSender:
                 waiter.set_result((outcome, position))
 
     def why_it_waits(self, store: DataStore) -> str:
-        """For the writer of a change that is queued and not answered."""
+        """The reason that a writer is given for a change that is queued and not answered."""
         if store.owner == self.catalog.own_domain:
             if self.catalog.writer.member_responses.rival:
                 return "kept here alone: the other homes follow another machine"

@@ -1,7 +1,7 @@
-"""Answers mounts of other members that have a name reserved for what they are about to submit (`name_reservations`).
+"""Reserves names for other members' mounts, ahead of the operations that create them (`name_reservations`).
 
-It is the one answer that an exclusive creation waits for, so it is made in the step in which the question arrives:
-nothing is written or signed. Whoever is refused submits the creation as a compare-and-set change, and gets the reason.
+An exclusive create waits for this answer alone, so it is given at once: nothing is written or signed. A mount that gets
+no reservation submits the creation as a compare-and-set change, whose outcome has the reason.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class ReservationService:
         if rights_refusal(self._catalog.writer) is not None:
             return submit_pb2.ReserveNameReply()
         reader, actor = self._catalog.reader, operation.actor or f"coord@{member}"
-        # whether a name can be had tells what is there
+        # the answer reveals whether the name exists, so it needs READ
         may_read = reader.may(actor, feed_pb2.READ, store_id, now=self._clock.wall()).allowed
         if not may_read or not self._submit.commits(store := reader.store(store_id)):
             return submit_pb2.ReserveNameReply()
@@ -64,7 +64,7 @@ class ReservationService:
         return submit_pb2.ReserveNameReply(granted=granted)
 
     def _end_old(self) -> None:
-        """End what is over, now and as long as anything is reserved."""
+        """End the expired reservations, and set the timer for the next expiry."""
         now = self._clock.monotonic()
         until = self._submit.reservations.end_old(now)
         self._timer = asyncio.get_running_loop().call_later(until - now, self._end_old) if until is not None else None

@@ -29,7 +29,7 @@ from collective.wire import control_pb2, feed_pb2
 LEVEL_LOCAL, LEVEL_TWO = "local", "two"
 MOUNT_SECONDS = 8.0  # a mount's upload waits so long for the nodes; its call to this coordinator times out at 10
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
-ROOM_SECONDS = 4.0  # for a full host to make room by deletion; it gets four offers meanwhile
+ROOM_SECONDS = 4.0  # for a full host to free space by deletion; it gets four offers meanwhile
 
 
 @dataclass
@@ -44,13 +44,13 @@ class UploadService:
     away: Set[str] = frozenset()
     lacks_aes: bool = False
     copy_waiters: Waiters = field(default_factory=Waiters)
-    full_for: Callable[[bytes], Set[str]] = lambda version_id: frozenset()  # members that refuse it for lack of room
+    full_for: Callable[[bytes], Set[str]] = lambda version_id: frozenset()  # members that refuse it for lack of space
 
     async def begin(self, store: DataStore, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
         """Everything the process that holds the plain bytes needs to encrypt and send them.
 
-        There must be room for what no node has yet, as the request says; when that is nothing, chunks are taken for as
-        long as there is room. Raises: Refused, Full, Unreachable.
+        The nodes must have space for the request's `needed_bytes`, by default the whole content; if that is 0, they
+        accept chunks until they are full. Raises: Refused, Full, Unreachable.
         """
         size_bytes = request.size_bytes
         chunk_size = store.chunk_size_bytes
@@ -91,9 +91,9 @@ class UploadService:
         return reply
 
     async def await_level(self, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
-        """Wait until two members hold it, the time is over, or, if that is asked for, nobody is there who could hold
-        it; the reply says how far it came. Without version and position it is everything that was changed in the
-        DataStore before."""
+        """Wait until two members hold a version or entry, or the timeout; with `unless_away` only while a member that
+        could hold it is reachable. The reply has the level reached. Without version and position, it waits for all
+        earlier changes to the DataStore."""
         if not request.position.seq and (new := replacement_of(self.catalog.reader, request.store_id)):
             request.store_id = new.feed_id
         began = self.catalog.clock.monotonic()
@@ -134,9 +134,9 @@ class UploadService:
                 await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
 
     def _expected(self, request: control_pb2.AwaitLevelRequest, full: Set[str]) -> Set[str]:
-        """The other members that are to hold the version or entry. It is about to be placed on a host with room instead
-        of one that is `full`, or in an own DataStore away (`Rebalancer`). One that is placed on another owner
-        reaches the others only through that owner's nodes."""
+        """The other members that are to hold the version or entry. This includes hosts with free space if `Rebalancer`
+        is about to replace an assigned member: one that is `full`, or in an own DataStore away. Empty if the version is
+        assigned to another owner that has no storage: it reaches the hosts only through that owner's nodes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         store, members = reader.store(request.store_id), reader.active_members()
         placed = reader.placed_members(request.store_id, request.version_id) if request.version_id else []

@@ -29,7 +29,7 @@ Malformed = dict[int, submit_pb2.OperationOutcome]  # by the operations' places 
 
 
 def verify_operation(change: submit_pb2.StagedOperation, writer: str) -> None:
-    """The operation is whole, and its writer is the member that hands it in. Raises: Refused, Corrupt."""
+    """Check that the operation is consistent, and written by the member that submits it. Raises: Refused, Corrupt."""
     operation = change.operation
     if operation.id.writer != writer or len(operation.id.random) != ID_BYTES:
         raise Refused(f"an operation of {operation.id.writer or 'no member'} is handed in by {writer}")
@@ -69,7 +69,7 @@ def _verify_layout(content: feed_pb2.Content, change: submit_pb2.StagedOperation
 
 
 def short_ids(operations: Iterable[submit_pb2.StagedOperation]) -> str:
-    """By which a change is found in the logs of all homes that it passes."""
+    """The prefixes of the operations' ids, which identify a change in the logs of all homes that it passes."""
     return " ".join(change.operation.id.random[:4].hex() for change in operations)
 
 
@@ -112,8 +112,8 @@ def touched_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedO
 
 
 def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]) -> set[Directory]:
-    """The directory whose lease puts moves of directories into others in order (docs/protocol/leases.md), if an
-    operation may be one. Mounts take it themselves; all others need it as well."""
+    """The root directory, if an operation moves a name between directories: its lease serialises directory moves
+    (docs/protocol/leases.md). Mounts take that lease themselves; changes from elsewhere must recall it."""
     renames = [change.operation.rename for change in operations if change.operation.HasField("rename")]
     return {(store_id, ROOT_NUMBER)} if any(one.from_parent != one.to_parent for one in renames) else set()
 
@@ -121,8 +121,9 @@ def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.Staged
 def implicit_leases(
     store_id: bytes, operations: Iterable[submit_pb2.StagedOperation], *, is_own: bool
 ) -> Iterator[Directory]:
-    """Each file that is created without its content, which its maker is about to write, and in an own DataStore each
-    new directory. The mount counts on that lease even if the parent's was recalled while the create waited."""
+    """The new inodes that are leased to their creator: each file created without content, which is about to be written,
+    and in an own DataStore each new directory. The mount relies on that lease even if the parent's was recalled while
+    the create waited."""
     for change in operations:
         create = change.operation.create
         if (is_own and stat.S_ISDIR(create.mode)) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
