@@ -16,7 +16,7 @@ FS_IOC_SETFLAGS = 0x40006602 | struct.calcsize("l") << 16
 FS_NOCOW_FL = 0x00800000
 HEADER_BYTES = 48
 VERSION = 3007000  # of the format, in the first four bytes
-_OPEN_FILES = Path("/proc/self/fd")
+_OPEN_FILES = "/proc/self/fd"
 
 
 def create_wal_index(database: Path) -> None:
@@ -52,11 +52,11 @@ def map_header(database: Path) -> ctypes.Array[ctypes.c_char] | None:
     """
     try:
         wanted = os.stat(f"{database}-shm")
-        opened = next(file for file in _OPEN_FILES.iterdir() if _is_same_file(file, wanted))
+        opened = next(number for number in map(int, os.listdir(_OPEN_FILES)) if _is_index(number, wanted))
         libc = ctypes.CDLL(None, use_errno=True)
         libc.mmap.restype = ctypes.c_void_p
         libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
-        address = libc.mmap(None, HEADER_BYTES, mmap.PROT_READ, mmap.MAP_SHARED, int(opened.name), 0)
+        address = libc.mmap(None, HEADER_BYTES, mmap.PROT_READ, mmap.MAP_SHARED, opened, 0)
     except (OSError, StopIteration, AttributeError):
         return None
     if address is None or address == ctypes.c_void_p(-1).value:
@@ -67,8 +67,8 @@ def map_header(database: Path) -> ctypes.Array[ctypes.c_char] | None:
     return header if struct.unpack_from("=I", header.raw)[0] == VERSION else None
 
 
-def _is_same_file(file: Path, wanted: os.stat_result) -> bool:
+def _is_index(descriptor: int, wanted: os.stat_result) -> bool:
     try:
-        return os.path.samestat(file.stat(), wanted)
+        return os.path.samestat(os.fstat(descriptor), wanted)
     except OSError:  # closed meanwhile
         return False
