@@ -91,6 +91,14 @@ class BobsConnection:
         return DataReply(b"", memoryview(b""))
 
 
+class Forgotten(BobsConnection):
+    """His router has forgotten this connection."""
+
+    async def call(self, method: int, head: bytes, *body: bytes, **settings: object) -> Any:
+        self.asked += 1
+        await asyncio.Event().wait()
+
+
 def caller(address: str, connection: object = None, kind: ComponentKind = ComponentKind.COORDINATOR) -> DataCaller:
     return DataCaller(cast(Any, Peer(address, kind)), cast(Any, connection), cast(Any, None), "203.0.113.9:4711")
 
@@ -135,12 +143,6 @@ async def test_a_waiting_home_is_called_back(port: DataPort, alice: ReverseServe
 
 async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataPort, alice: ReverseServer) -> None:
     """The call over his old connection is lost without an error; soon after he waits on another one."""
-
-    class Forgotten(BobsConnection):
-        async def call(self, method: int, head: bytes, *body: bytes, **settings: object) -> Any:
-            self.asked += 1
-            await asyncio.Event().wait()
-
     old, new = Forgotten(port), BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", old), lane_pb2.WaitRequest())
     opening = asyncio.create_task(alice.open(BOB, lane_pb2.LINE_DATA))
@@ -150,6 +152,20 @@ async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataP
     async with asyncio.timeout(4):  # a call that is lost takes five
         (await opening).close()
     assert new.asked == 1
+
+
+async def test_a_home_whose_next_connection_closes_at_once_is_unreachable(port: DataPort, alice: ReverseServer) -> None:
+    """For the call that was waiting on the old connection too, though a second call finds it out first."""
+    old, new = Forgotten(port), BobsConnection(port)
+    await alice.wait(caller(f"coord@{BOB}", old), lane_pb2.WaitRequest())
+    opening = asyncio.create_task(alice.open(BOB, lane_pb2.LINE_DATA))
+    while not old.asked:
+        await asyncio.sleep(0)
+    await alice.wait(caller(f"coord@{BOB}", new), lane_pb2.WaitRequest())
+    new.closed.set()
+    for call in (alice.open(BOB, lane_pb2.LINE_DATA), opening):
+        with pytest.raises(Unreachable, match="has no connection"):
+            await call
 
 
 async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> None:

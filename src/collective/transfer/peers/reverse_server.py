@@ -122,18 +122,22 @@ class ReverseServer:
         self, member: str, method: DataMethod[_BackRequest, Any], request: _BackRequest
     ) -> socket.socket:
         """A connection that a waiting member opens when it is asked to."""
-        if not self.has(member):
-            self._waiting.pop(member, None)
-            raise Unreachable(f"{member} has no connection to this home")
         with self.arrivals.expect(member) as arrival:
             request.token = arrival.token
             try:
                 async with asyncio.timeout(CALL_BACK_SECONDS):
-                    while not await self._was_asked(self._waiting[member], method, request):
+                    while not await self._was_asked(self._connection_of(member), method, request):
                         pass
             except TimeoutError:
                 raise Unreachable(f"{member} does not answer over its reverse connection") from None
             return await arrival.connection()
+
+    def _connection_of(self, member: str) -> _ReverseConnection:
+        """Raises: Unreachable."""
+        if not self.has(member):
+            self._waiting.pop(member, None)
+            raise Unreachable(f"{member} has no connection to this home")
+        return self._waiting[member]
 
     async def _was_asked(
         self, waiting: _ReverseConnection, method: DataMethod[_BackRequest, Any], request: _BackRequest
