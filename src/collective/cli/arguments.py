@@ -50,9 +50,12 @@ class Pasted(click.types.StringParamType):
 
 def current_folder() -> HomeFolder:
     """The home that `--home`, COLLECTIVE_HOME or the default names, for commands that only call its coordinator."""
-    root = click.get_current_context().find_root().obj
+    context = click.get_current_context()
+    root = context.find_root().obj
     home = HomeFolder((Path(os.path.expanduser(root)) if root is not None else default_home()).absolute())
-    if os.geteuid() == 0 and sys.stderr.isatty() and home.path.is_dir() and (owner := home.path.stat().st_uid):
+    may_warn = os.geteuid() == 0 and sys.stderr.isatty() and "foreign_home" not in context.meta
+    if may_warn and home.path.is_dir() and (owner := home.path.stat().st_uid):
+        context.meta["foreign_home"] = True  # a command may ask for its home several times
         note(f"this home belongs to another user, who may not use files that root makes in it: sudo -u '#{owner}' …")
     return home
 
