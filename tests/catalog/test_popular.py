@@ -10,7 +10,13 @@ from support.catalogs import TestFederation, put_versions
 
 from collective.catalog import datastores, holdings
 from collective.catalog.retention import popular
-from collective.catalog.retention.popular import PopularFile, has_room, is_later_day, lacking_room, longest_unread
+from collective.catalog.retention.popular import (
+    PopularFile,
+    has_space,
+    is_later_day,
+    longest_unread,
+    missing_space_bytes,
+)
 from collective.catalog.retention.surplus_copies import is_surplus_here
 from collective.wire import feed_pb2
 
@@ -44,7 +50,7 @@ def test_two_days_are_two_days(later: int, days: int) -> None:
 
 @given(bytes_, bytes_, bytes_)
 def test_a_fifth_stays_free(size: int, free: int, total: int) -> None:
-    assert has_room(size, free, total) == (total > 0 and (free - size) * 5 >= total)
+    assert has_space(size, free, total) == (total > 0 and (free - size) * 5 >= total)
 
 
 @given(files, st.integers(-10, 5000))
@@ -79,8 +85,8 @@ def test_a_friends_film_seen_on_two_days_is_no_surplus_until_room_is_needed(fede
     in_step = {alice.own_domain}
     assert alice.reader.holders(store, seen) == [alice.own_domain], "the owner counts on the copies that it asked for"
     assert [is_surplus_here(bob.writer, (store, one), in_step) for one in (seen, once)] == [False, True]
-    assert popular.forget_longest_unread(bob.writer, lacking_room(30, 100)) == set()
-    assert popular.forget_longest_unread(bob.writer, lacking_room(10, 100)) == {(store, seen)}
+    assert popular.forget_longest_unread(bob.writer, missing_space_bytes(30, 100)) == set()
+    assert popular.forget_longest_unread(bob.writer, missing_space_bytes(10, 100)) == {(store, seen)}
     assert is_surplus_here(bob.writer, (store, seen), in_step)
 
 

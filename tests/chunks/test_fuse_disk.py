@@ -107,10 +107,10 @@ async def test_all_disks_fill_up_as_far_as_the_node_said(disks: list[Path], poli
         assert store.status().free_bytes < 2 * CHUNK_BYTES
 
 
-@pytest.mark.parametrize(("mode", "room_bytes"), [("NC", 0), ("RO", 0), ("RW,3M", MIB)])
-async def test_the_options_of_a_branch_count(disks: list[Path], mode: str, room_bytes: int) -> None:
+@pytest.mark.parametrize(("mode", "available_bytes"), [("NC", 0), ("RO", 0), ("RW,3M", MIB)])
+async def test_the_options_of_a_branch_count(disks: list[Path], mode: str, available_bytes: int) -> None:
     async with store_on([disks[0], Path(f"{disks[1]}={mode}")]) as store:
-        assert store.status().free_bytes == pytest.approx(ROOM_BYTES + room_bytes, abs=CHUNK_BYTES)
+        assert store.status().free_bytes == pytest.approx(ROOM_BYTES + available_bytes, abs=CHUNK_BYTES)
 
 
 async def test_a_branch_whose_disk_is_not_mounted_is_not_written_under(disks: list[Path], tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from collective.chunks.chunk_file import (
     DIRECT_BYTES,
     BrokenFileError,
     OpenFile,
-    room_for,
+    read_buffer_bytes,
     trailer_of,
     write_chunk,
 )
@@ -47,7 +47,7 @@ def forget_cache(path: Path) -> None:
 
 
 def memory_for(size_bytes: int) -> memoryview:
-    return memoryview(fresh_buffer(room_for(size_bytes)))
+    return memoryview(fresh_buffer(read_buffer_bytes(size_bytes)))
 
 
 @pytest.mark.parametrize("offset", [0, 1, 65_552, BLOCK_BYTES - 1, BLOCK_BYTES, SIZE_BYTES - DIRECT_BYTES])

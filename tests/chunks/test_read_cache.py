@@ -14,7 +14,7 @@ import pytest
 from support.seeds import seeds
 
 from collective.chunks import EncryptedChunk, derive_chunk_key, encrypt_chunk
-from collective.chunks.cache_room import CachedFile, CacheRoom, choose_victims
+from collective.chunks.cache_space import CachedFile, CacheSpace, choose_victims
 from collective.chunks.read_cache import EDGES, KEPT, NEW, CachedRun, ReadCache, open_found
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, segment_count
 from collective.core.sizes import MIB
@@ -178,9 +178,9 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
     """The folder stays below its limit; where others fill the disk it shrinks, and then takes nothing more."""
     clock = 0.0
     limit = 4 * MIB
-    cache, room, chance = ReadCache(tmp_path, lambda: clock), CacheRoom(tmp_path, limit), random.Random(3)
-    monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 0)
-    monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
+    cache, room, chance = ReadCache(tmp_path, lambda: clock), CacheSpace(tmp_path, limit), random.Random(3)
+    monkeypatch.setattr("collective.chunks.cache_space.LEAST_FREE_BYTES", 0)
+    monkeypatch.setattr("collective.chunks.cache_space.FREE_SHARE", 1 << 40)
     (indexed := tmp_path / "new" / "00" / "@eaDir").mkdir(parents=True)
     os.utime(indexed, (0, 0))  # the first to be evicted, were it a file
     for _ in range(60):
@@ -193,7 +193,7 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
     assert _taken(tmp_path) > limit // 2
     assert sample.check(cache, run)
 
-    monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 1 << 60)
+    monkeypatch.setattr("collective.chunks.cache_space.LEAST_FREE_BYTES", 1 << 60)
     room.look_for_others()
     assert not _taken(tmp_path)
     assert not room.take(1)
@@ -201,12 +201,12 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
 
 def test_nothing_is_cached_under_an_unmounted_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer learns the cause, which is not a lack of room, and the cache resumes when the disk is back."""
-    monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 0)
-    monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
+    monkeypatch.setattr("collective.chunks.cache_space.LEAST_FREE_BYTES", 0)
+    monkeypatch.setattr("collective.chunks.cache_space.FREE_SHARE", 1 << 40)
     mounted = {tmp_path}
     monkeypatch.setattr(os.path, "ismount", mounted.__contains__)
     monkeypatch.setattr("collective.chunks.file_systems.file_system_id", str)
-    room = CacheRoom(tmp_path / "cache", MIB)
+    room = CacheSpace(tmp_path / "cache", MIB)
     assert room.take(1)
     mounted.clear()
     (tmp_path / "cache").rename(tmp_path / "away")
@@ -221,14 +221,14 @@ def test_nothing_is_cached_under_an_unmounted_disk(tmp_path: Path, monkeypatch: 
 def test_a_cache_in_a_deleted_subvolume_is_made_again(tmp_path: Path) -> None:
     with patch("os.path.ismount", {tmp_path / "cache", Path("/")}.__contains__):
         (tmp_path / "cache").mkdir()
-        room = CacheRoom(tmp_path / "cache", MIB)
+        room = CacheSpace(tmp_path / "cache", MIB)
     (tmp_path / "cache").rmdir()
     room.take(1)
     assert (tmp_path / "cache").exists()
 
 
 def test_an_idle_cache_without_room_lets_its_disk_sleep(tmp_path: Path) -> None:
-    room = CacheRoom(tmp_path, MIB)
+    room = CacheSpace(tmp_path, MIB)
     with patch.object(room, "_spare_bytes", return_value=1):
         assert not room.take(1)
         (tmp_path / "lock").unlink()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from collective.cli.demo.film import PACE_LIMIT_BYTES_PER_SECOND, make_noise, need_room, pace_of, take_film
+from collective.cli.demo.film import PACE_LIMIT_BYTES_PER_SECOND, check_free_space, make_noise, pace_of, take_film
 from collective.cli.demo.homes import end_group, group_of, plain_environment, three_free_ports, wait_until
 from collective.cli.demo.mount import is_mounted, timed_read
 from collective.core.errors import Full, NotFound, Unreachable
@@ -68,7 +68,7 @@ def test_noise_is_as_long_as_asked_and_its_hash_is_true(tmp_path: Path) -> None:
 
 def test_a_small_disk_is_told_before_anything_starts(tmp_path: Path) -> None:
     with pytest.raises(Full, match="needs"):
-        need_room(tmp_path, 1 << 62)
+        check_free_space(tmp_path, 1 << 62)
 
 
 def test_a_film_that_is_not_there(tmp_path: Path) -> None:

@@ -492,7 +492,7 @@ async def test_background_work_of_a_mount_begins_anew_after_a_mistake(monkeypatc
         raise next(rounds)
 
     with pytest.raises(asyncio.CancelledError):
-        await process.kept_up(work, SILENT)
+        await process.restart_on_error(work, SILENT)
     assert next(rounds, None) is None
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 
-from collective.chunks.cache_room import LEAST_FREE_BYTES
+from collective.chunks.cache_space import LEAST_FREE_BYTES
 from collective.core.sizes import MIB
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]

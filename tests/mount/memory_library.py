@@ -176,7 +176,7 @@ class MemorySources:
 
 
 class MemorySource:
-    at_hand_bytes = 0
+    attached_bytes = 0
     ahead_bytes = 1 << 30
     home = distant_home = None
     first_ahead_bytes = 0

@@ -13,7 +13,7 @@ from collective.mount.files.kernel_cache import MOST_REPLACED, Invalidation, Ker
 
 def stale(cache: KernelCache, now: float) -> list[Invalidation]:
     found = [one for one in cache.stale(now) if one is not None]
-    cache.taken_back(found, now)
+    cache.note_invalidated(found, now)
     return found
 
 
@@ -169,7 +169,7 @@ def test_what_the_kernel_hears_while_something_is_taken_back_stays_told(names: M
     ino = names.make_file(b"a", b"1")
     cache = KernelCache(names, 5.0)
     cache.add(names.get(ino), 2.0, ROOT_INO, b"a")
-    cache.taken_back([Invalidation(ROOT_INO, b"a")], began=1.0)
+    cache.note_invalidated([Invalidation(ROOT_INO, b"a")], began=1.0)
     names.remove(b"a")
     assert Invalidation(ROOT_INO, b"a") in stale(cache, 3.0)
 

@@ -22,7 +22,7 @@ async def mount(names):
     ino, notes, cache = names.make_file(b"a", b"old"), [], KernelCache(names, 5.0)
     invalidator = Invalidator(cache, notes.append, None)
     files = OpenFiles(names, None)
-    files.take_back, files.invalidations_of = invalidator.invalidate, invalidator.under_way
+    files.invalidate, files.invalidations_of = invalidator.invalidate, invalidator.under_way
     system = FileSystem(names, files, cache, lambda: 0.0, None, None)
     system.lookup(ROOT_INO, b"a")
     return SimpleNamespace(
@@ -148,7 +148,7 @@ async def test_an_open_does_not_wait_until_a_file_stops_growing(mount, names):
             mount.getattr()
 
     await mount.open()
-    mount.files.take_back = grow
+    mount.files.invalidate = grow
     mount.change()
     await mount.open()
     assert sizes

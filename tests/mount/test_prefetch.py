@@ -33,7 +33,7 @@ from collective.mount.files.traversal import MOST_SORTED, PAGE
 from collective.mount.library_interface import Sources
 from collective.mount.read.reader import EDGE_BYTES, ContentReader
 from collective.mount.settings import MountSettings
-from collective.transfer.content.tickets_ahead import VERSIONS_PER_CALL
+from collective.transfer.content.ticket_prefetch import VERSIONS_PER_CALL
 
 COUNT = 40
 CONTENT = bytes(64 * KIB)

@@ -244,9 +244,9 @@ async def test_a_file_is_written_after_its_former_folder_was_removed_elsewhere(h
     await one.files.rmdir(top(one), b"incoming")
     await one.settled()
     two.files.lookup(top(two), b"film")
-    with patch.object(two.writing.files, "take_back") as take_back, pytest.raises(OSError, match="another file"):
+    with patch.object(two.writing.files, "invalidate") as invalidate, pytest.raises(OSError, match="another file"):
         await two.files.open(ino, os.O_WRONLY)
-    take_back.assert_awaited_once_with(Invalidation(folder, b"film"))
+    invalidate.assert_awaited_once_with(Invalidation(folder, b"film"))
 
 
 @pytest.mark.parametrize("opens_first", [True, False])
@@ -1063,11 +1063,11 @@ async def test_a_direct_write_leaves_no_page_that_was_read_before(home: Home, mo
     kernel_answers = asyncio.Event()
     kernel_answers.set()
 
-    async def take_back(stale: Invalidation) -> None:
+    async def invalidate(stale: Invalidation) -> None:
         await kernel_answers.wait()
         dropped.append(stale)
 
-    monkeypatch.setattr(mount.writing.files, "take_back", take_back)
+    monkeypatch.setattr(mount.writing.files, "invalidate", invalidate)
     machine = (await mount.files.open(disk.ino, os.O_RDWR | os.O_DIRECT)).handle
     copying = (await mount.files.open(disk.ino, os.O_RDONLY)).handle
     await mount.files.read(machine, 0, 4096)
@@ -1097,21 +1097,21 @@ async def test_a_name_that_is_being_created_is_not_taken_back(
     alice, (mount, _) = await home.mount(), bob
     await create(alice, top(alice), b"state", b"first")
     await alice.settled()
-    taken_back: list[Invalidation] = []
+    note_invalidated: list[Invalidation] = []
 
-    async def take_back(stale: Invalidation) -> None:
-        taken_back.append(stale)
+    async def invalidate(stale: Invalidation) -> None:
+        note_invalidated.append(stale)
 
     async def replaced_meanwhile(directory: int) -> None:
         await create(alice, top(alice), b"new", b"second")
         await alice.files.rename((top(alice), b"new"), (top(alice), b"state"), 0)
         await alice.settled()
 
-    monkeypatch.setattr(mount.writing.files, "take_back", take_back)
+    monkeypatch.setattr(mount.writing.files, "invalidate", invalidate)
     monkeypatch.setattr(mount.files._changes, "refresh_names", replaced_meanwhile)
     opened, _ = await mount.files.create(top(mount), b"state", file(), os.O_WRONLY)
     mount.files.release(opened.handle)
-    assert not taken_back
+    assert not note_invalidated
 
 
 async def test_one_new_lookup_suffices_after_a_known_file_was_moved_over_another(home: Home) -> None:
@@ -1122,10 +1122,10 @@ async def test_one_new_lookup_suffices_after_a_known_file_was_moved_over_another
     moved, replaced = (one.files.lookup(top(one), name).ino for name in (b"a", b"b"))
     await two.files.rename((top(two), b"a"), (top(two), b"b"), 0)
 
-    async def take_back(stale: Invalidation) -> None:
-        one.files._kernel_cache.taken_back([stale], one.files._now())
+    async def invalidate(stale: Invalidation) -> None:
+        one.files._kernel_cache.note_invalidated([stale], one.files._now())
 
-    one.writing.files.take_back = take_back
+    one.writing.files.invalidate = invalidate
     with pytest.raises(OSError, match="another file"):
         await one.files.open(replaced, os.O_WRONLY | os.O_TRUNC)
     assert one.files.lookup(top(one), b"b").ino == moved
@@ -1142,10 +1142,10 @@ async def test_a_late_request_for_a_rotated_file_does_not_fail_the_retry_of_anot
     await create(two, top(two), b"log", b"new")
     await two.settled()
 
-    async def take_back(stale: Invalidation) -> None:
-        one.files._kernel_cache.taken_back([stale], one.files._now())
+    async def invalidate(stale: Invalidation) -> None:
+        one.files._kernel_cache.note_invalidated([stale], one.files._now())
 
-    one.writing.files.take_back = take_back
+    one.writing.files.invalidate = invalidate
     new = one.files.lookup(top(one), b"log", thread=7).ino
     with pytest.raises(OSError, match="another file"):
         await one.files.check_name(old, os.O_TRUNC, 8)
@@ -1247,7 +1247,7 @@ async def test_a_moved_file_is_not_emptied_by_a_name_that_the_kernel_has_just_dr
     ino = one.files.lookup(top(one), b"log").ino
     await two.files.rename((top(two), b"log"), (top(two), b"log.old"), 0)
     await two.settled()
-    one.files._kernel_cache.taken_back([Invalidation(top(one), b"log")], one.files._now())
+    one.files._kernel_cache.note_invalidated([Invalidation(top(one), b"log")], one.files._now())
     for thread in (7, 8):
         with pytest.raises(OSError, match="another file"):
             await one.files.open(ino, os.O_WRONLY | os.O_TRUNC, thread=thread)
@@ -2161,10 +2161,10 @@ async def remove_indexed_piece(mount: Mount) -> Node:
 async def test_the_upload_of_a_removed_file_gives_way(home: Home, need: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01 if need == "folder" else 60.0)
     monkeypatch.setattr(pipeline, "TICK_SECONDS", 0.01)
-    committer, room_bytes = SmallCommitter(home.coordinator), len(LOG) * 3 // 2
+    committer, available_bytes = SmallCommitter(home.coordinator), len(LOG) * 3 // 2
     if need == "space":
-        committer.free_bytes = room_bytes
-    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": room_bytes})
+        committer.free_bytes = available_bytes
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": available_bytes})
     datastores.configure_datastore(home.coordinator.catalog.writer, request)
     mount = await home.mount(committer)
     async with held_uploads(mount), asyncio.timeout(pipeline.UPLOAD_SECONDS):
@@ -2403,16 +2403,16 @@ async def test_a_write_without_the_right_is_refused_while_the_database_keeps_cha
 async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(home: Home, change: str) -> None:
     put(home.coordinator.catalog, b"/media/log", b"one")
     first, second = await home.mount(), await home.mount()
-    is_waiting, has_room = asyncio.Event(), asyncio.Event()
+    is_waiting, has_space = asyncio.Event(), asyncio.Event()
 
     async def room(size_bytes: int) -> None:
         is_waiting.set()
-        await has_room.wait()
+        await has_space.wait()
 
     mine, log = await first.files.create(top(first), b"log", file(), os.O_WRONLY | os.O_APPEND)
     other = await second.files.open(log.ino, os.O_WRONLY | os.O_APPEND)
     tail = b"three" if change == "append" else bytes(5)
-    with patch.multiple(first.writing.journal, wait_for_space=room, fits=lambda size_bytes: has_room.is_set()):
+    with patch.multiple(first.writing.journal, wait_for_space=room, fits=lambda size_bytes: has_space.is_set()):
         if change == "truncate":
             changing = first.files.set_attributes(log.ino, AttributeChange(size_bytes=11))
         elif change == "preallocate":
@@ -2422,7 +2422,7 @@ async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(ho
         waiting = asyncio.create_task(changing)
         await is_waiting.wait()
         await second.files.write(other.handle, 3, b"two")
-        has_room.set()
+        has_space.set()
         await waiting
     first.files.release(mine.handle)
     second.files.release(other.handle)

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from memory_library import pattern_bytes
 
 from collective.catalog.models import VersionReference
-from collective.chunks.cache_room import CacheRoom
+from collective.chunks.cache_space import CacheSpace
 from collective.chunks.encryption import derive_chunk_key, encrypt_chunk
 from collective.chunks.pages import compute_layout_hash, encrypt_key_page, page_name
 from collective.chunks.read_cache import ReadCache
@@ -330,11 +330,11 @@ class World(Observer):
         provider = RpcTicketProvider(PeerCalls(ignore, peers, self.paths, pool), READER, with_beginnings=True)
         fetcher = self.fetcher = Fetcher(catalog, provider, pool, READER, self.clock, self)
         if folder := settings.cache_folder:
-            room = CacheRoom(folder, settings.disk_cache_bytes)
+            room = CacheSpace(folder, settings.disk_cache_bytes)
             fetcher.cache = DiskCache(ReadCache(folder, self.now), room, self.clock, self)
         with (
             patch("collective.net.data.connection.peer_chain", lambda _: ()),
-            patch.object(CacheRoom, "_spare_bytes", lambda _: 1 << 40),
+            patch.object(CacheSpace, "_spare_bytes", lambda _: 1 << 40),
         ):
             async with ContentReader(Sources(fetcher.open, fetcher.open_at_once), settings, self) as reader:
                 yield reader

@@ -78,7 +78,7 @@ class Home(SnapshotTaker):
         versions = holdings.snapshot_versions(writer)
         if self.catalog is story.alice:
             holdings.lose(writer, [(story.store, version) for version in versions - story.blocks.keys()])
-        elif writer.own_domain == domain_of("bob") and story.has_room and "bob" not in story.absent:
+        elif writer.own_domain == domain_of("bob") and story.has_space and "bob" not in story.absent:
             for version in sorted(versions & story.blocks.keys()):
                 if holdings.is_missing_here(writer, (story.store, version)):
                     holdings.hold(writer, story.store, [version])
@@ -112,7 +112,7 @@ class Story:
         self.backups: dict[str, list[dict[str, bytes]]] = {name: [{}] for name in NAMES}
         self.blocks: dict[bytes, list[bytes]] = {}  # of snapshots, by version
         self.copied: set[bytes] = set()  # those of these versions that reached the host
-        self.has_room = True  # the host
+        self.has_space = True  # the host
         self.keys: dict[bytes, bytes] = {}  # all that the DataStore ever had, by name
         self.files: set[bytes] = set()  # the contents that must survive
         self.store = datastores.create_datastore(self.alice.writer, b"/media", 0, 1, {}).feed_id
@@ -181,7 +181,7 @@ class Story:
         return any(domain_of("bob") in self.alice.reader.holders(self.store, version) for version in versions)
 
     async def fill_or_free(self, _: str) -> None:
-        self.has_room = not self.has_room
+        self.has_space = not self.has_space
 
     async def lose_snapshot(self, _: str) -> None:
         """The owner's disk loses those that have no copy. No home may depend on one."""

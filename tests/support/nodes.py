@@ -32,7 +32,7 @@ from collective.net.data.responses import DataHandler
 from collective.net.data.server import DataServer
 from collective.net.paths.table import PathTable
 from collective.transfer.content.download import Fetcher
-from collective.transfer.content.tickets_ahead import TicketAhead
+from collective.transfer.content.ticket_prefetch import PrefetchedTicket
 from collective.transfer.content.upload import UploadPlan, UploadResult, upload
 from collective.transfer.nodes.chunk_locator import ChunkLocator
 from collective.transfer.nodes.service import NodeService, node_handlers
@@ -176,9 +176,9 @@ class World:
     def is_far(self, domain: str) -> bool:
         return False
 
-    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
+    def take_prefetched(self, version_id: bytes) -> PrefetchedTicket | None:
         node = next((node for node in self.nodes.values() if node.member in self.ahead), None)
-        return node and TicketAhead(node.domain, math.inf, self.ticket(node), b"")
+        return node and PrefetchedTicket(node.domain, math.inf, self.ticket(node), b"")
 
     def ticket(self, node: RunningNode) -> control_pb2.OpenVersionReply:
         assert self.uploaded is not None

@@ -22,7 +22,7 @@ from collective.net.methods import Caller
 from collective.transfer.api.federation import FederationService
 from collective.transfer.content import ticket_client
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.content.tickets_ahead import TicketsAhead
+from collective.transfer.content.ticket_prefetch import TicketPrefetcher
 from collective.wire import control_pb2, feed_pb2
 
 ALICE = "alice.media.collective"
@@ -126,7 +126,7 @@ async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool
     connection = SimpleNamespace(round_trip_seconds=1.0, answers=lambda number: True)
     coordinators = SimpleNamespace(call=call, connections=SimpleNamespace(opened=lambda address: connection))
     provider = RpcTicketProvider(coordinators, with_beginnings=is_mount)
-    provider.ahead = TicketsAhead(report)
+    provider.ahead = TicketPrefetcher(report)
     assert not provider.prefetch(ALICE, b"s", [b"1", b"2", b"3"])
     for version in (b"1", b"2", b"3"):
         await provider.open(ALICE, b"s", version, with_content=True)

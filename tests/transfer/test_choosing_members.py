@@ -10,7 +10,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put_versi
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores
-from collective.catalog.hosted import room_to_state
+from collective.catalog.hosted import free_bytes_to_publish
 from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import feed_pb2
 
@@ -64,7 +64,7 @@ def test_a_home_that_edits_large_files_still_gets_copies(tmp_path: Path) -> None
     choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB})
     assert choose(store, bytes(16), 1000, ALICE) == (ALICE, BOB)
     assert choose(store, bytes(16), 10**8, ALICE) == (ALICE,)
-    surely = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB}, surely_room=True)
+    surely = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB}, needs_certain_space=True)
     assert surely(store, bytes(16), 1000, ALICE) == (ALICE,), "what leaves a full home goes to no other one"
 
 
@@ -93,7 +93,7 @@ def test_a_changed_file_stays_where_it_was(tmp_path: Path) -> None:
 
 def test_a_home_that_offers_more_than_its_disk_has_says_what_is_free() -> None:
     """Rounded, so that its member record seldom changes."""
-    stated = room_to_state(None, 50 * 10**9, 15 * 10**12)
+    stated = free_bytes_to_publish(None, 50 * 10**9, 15 * 10**12)
     assert 25 * 10**9 <= stated <= 50 * 10**9
-    assert room_to_state(stated, 49 * 10**9, 15 * 10**12) == stated
-    assert room_to_state(stated, 0, 15 * 10**12) == 0
+    assert free_bytes_to_publish(stated, 49 * 10**9, 15 * 10**12) == stated
+    assert free_bytes_to_publish(stated, 0, 15 * 10**12) == 0

@@ -88,14 +88,14 @@ class Node:
         return control_pb2.NodeLocation(address=self.domain)
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> Node:
-        if not self.has_room(self, needed_bytes):
+        if not self.has_space(self, needed_bytes):
             raise Full("the storage is full")
         return self
 
     async def all_for_writing(self, key: bytes, needed_bytes: int) -> list[Node]:
         return [await self.for_writing(key, needed_bytes)]
 
-    def has_room(self, node: Node, needed_bytes: int) -> bool:
+    def has_space(self, node: Node, needed_bytes: int) -> bool:
         return needed_bytes <= self.free_bytes
 
     async def holding(self, store_id: bytes, chunks: list[tuple[bytes, int]]) -> dict[bytes, Node]:

@@ -45,7 +45,7 @@ class Owner:
         """On a full disk; a mount names the base after the round has asked for them."""
         self.deletion.unconfirmed = later_step = AsyncMock(return_value=set())
         self.deletion.bases = lambda: {version_id} if later_step.called else set()
-        self.deletion.need_room()
+        self.deletion.request_space()
         await self.deletion.sweep()
 
 
@@ -57,7 +57,7 @@ def owner(members: World) -> Owner:
 async def test_a_round_that_is_asked_for_during_another_follows_at_once(owner: Owner) -> None:
     """Also when the first leaves a chunk that has a week to wait."""
     owner.disk.chunks[bytes(32)] = 5000
-    owner.disk.refresh = AsyncMock(side_effect=owner.deletion.need_room)
+    owner.disk.refresh = AsyncMock(side_effect=owner.deletion.request_space)
     await owner.deletion.sweep()
     owner.release()
     await owner.deletion.tick(owner.catalog.clock.monotonic())
@@ -96,7 +96,7 @@ async def test_no_file_is_committed_with_a_chunk_whose_deletion_broke_off(owner:
     content = feed_pb2.Content(size_bytes=5000, version_id=layout.version_id, key_pages=layout.key_pages)
     staged.operation.create.content.CopyFrom(content)
     owner.release()
-    owner.deletion.need_room()
+    owner.deletion.request_space()
     owner.disk.delete_chunks = AsyncMock(side_effect=Unreachable("the node is away"))
     owner.member.submit.present, staged.content_discarded = AsyncMock(return_value=()), True
     with pytest.raises(Unreachable):

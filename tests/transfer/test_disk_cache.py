@@ -16,7 +16,7 @@ from support.clocks import ManualClock
 from support.nodes import CHUNK, CLOCK, Parts, World
 
 from collective.chunks import HASH_BYTES
-from collective.chunks.cache_room import CacheRoom
+from collective.chunks.cache_space import CacheSpace
 from collective.chunks.read_cache import PAGES, CachedRun, ReadCache
 from collective.core.errors import Full, Unreachable
 from collective.core.observe import SILENT
@@ -174,7 +174,7 @@ async def test_a_disk_is_left_alone_in_proportion_to_its_delay(
     monkeypatch.setattr(ReadCache, "load_pages", lambda *asked: goes_on.wait(10) and (b"public", b"keys"))
     monkeypatch.setattr(disk_cache, "READERS", 1)  # so reads end in order
     monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 0.01)
-    cache = DiskCache(ReadCache(tmp_path, clock.wall), CacheRoom(tmp_path, MIB), clock, SILENT)
+    cache = DiskCache(ReadCache(tmp_path, clock.wall), CacheSpace(tmp_path, MIB), clock, SILENT)
     assert not await cache.pages(b"name")
     monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 10.0)
     clock.advance(late_seconds)
@@ -231,11 +231,11 @@ async def test_whoever_fills_the_cache_hears_that_its_disk_took_nothing(
 
 async def test_the_limit_holds_where_files_have_no_holes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A scan reads the beginnings of thousands of films; on exFAT each takes a whole chunk."""
-    monkeypatch.setattr("collective.chunks.cache_room.LEAST_FREE_BYTES", 0)
-    monkeypatch.setattr("collective.chunks.cache_room.FREE_SHARE", 1 << 40)
+    monkeypatch.setattr("collective.chunks.cache_space.LEAST_FREE_BYTES", 0)
+    monkeypatch.setattr("collective.chunks.cache_space.FREE_SHARE", 1 << 40)
     monkeypatch.setattr(os, "ftruncate", lambda file, size: os.posix_fallocate(file, 0, size))
     limit = 32 * MIB
-    cache = DiskCache(ReadCache(tmp_path, CLOCK.wall), CacheRoom(tmp_path, limit), CLOCK, SILENT)
+    cache = DiskCache(ReadCache(tmp_path, CLOCK.wall), CacheSpace(tmp_path, limit), CLOCK, SILENT)
     for _ in range(40):
         run = CachedRun(os.urandom(32), MIB, 0, 1)
         cache.keep(run, bytes(16 * HASH_BYTES), memoryview(bytes(run.encrypted_bytes)), lambda: None)

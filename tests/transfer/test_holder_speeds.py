@@ -197,5 +197,5 @@ async def test_a_bare_ticket_overtakes_first_bytes_only_if_none_arrive(
     world.is_far, world.open, fetcher.connections.quiet_seconds = lambda domain: True, open_version, quiet_seconds
     monkeypatch.setattr(hedging, "LOOK_SECONDS", 0.001)
     monkeypatch.setattr(Holder, "patience_seconds", 0.001)
-    assert (await fetcher.open(world.reference())).at_hand_bytes == 1000 * is_sending
+    assert (await fetcher.open(world.reference())).attached_bytes == 1000 * is_sending
     await fetcher.close()

@@ -27,7 +27,7 @@ from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes import directory, service
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
+from collective.transfer.nodes.free_space import JournalDisk, space_of, space_on_nodes
 from collective.transfer.nodes.push_connections import PushConnections
 from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -129,16 +129,16 @@ async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:
 async def test_room_is_limited_after_a_refusal_or_a_lasting_outage(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restart of the nodes must not have other homes stand in for this one."""
     await home.nodes.refresh()
-    assert home.nodes.room_if_full() == math.inf
+    assert home.nodes.free_bytes_if_full() == math.inf
     with pytest.raises(Full):
         await home.nodes.for_writing(b"key", 1 << 50)
-    assert 0 < home.nodes.room_if_full() < 1 << 50
+    assert 0 < home.nodes.free_bytes_if_full() < 1 << 50
     for node in (home.first, home.second):
         await node.stop()
     await home.nodes.refresh()
-    assert home.nodes.room_if_full() == math.inf
+    assert home.nodes.free_bytes_if_full() == math.inf
     monkeypatch.setattr(directory, "UNWRITABLE_SECONDS", 0.0)
-    assert home.nodes.room_if_full() == 0
+    assert home.nodes.free_bytes_if_full() == 0
 
 
 async def test_a_refusal_names_the_node_that_is_being_emptied(home: Home) -> None:
@@ -400,7 +400,7 @@ async def test_free_space_counts_a_shared_disk_once_and_no_drained_node(
     async def free_bytes() -> set[int]:
         await home.nodes.refresh()
         disks = [JournalDisk(name, disk_bytes, 0, 0) for name in (home.first.store.backend.file_system, b"other")]
-        return {*nodes_room(home.nodes.all()), *(space_of(home.nodes.all(), disk, 0).free_bytes for disk in disks)}
+        return {*space_on_nodes(home.nodes.all()), *(space_of(home.nodes.all(), disk, 0).free_bytes for disk in disks)}
 
     assert await free_bytes() == {disk_bytes}
     with pytest.raises(Full):

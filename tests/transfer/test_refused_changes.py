@@ -189,13 +189,13 @@ async def test_refused_changes_are_retried_in_order(
     inode = file.operation.create.inode
     move = feed_pb2.Rename(inode=inode, from_parent=1, from_name=b".text", to_parent=1, to_name=b"text")
     await submit(member, media, file, write(member, file, b"2"), member.change(rename=move))
-    for has_room in (False, True):
+    for has_space in (False, True):
         assert read(member, b"/media/.text") == b"2"
-        if has_room:
+        if has_space:
             remove(alice, b"/media/large")
         assert outbox.retry_refused(member.catalog.writer) == 3
         assert read(member, b"/media/text") == b"2"
-        await submit(member, media, await member.make(media.feed_id, b"behind %d" % has_room))
+        await submit(member, media, await member.make(media.feed_id, b"behind %d" % has_space))
     assert read(alice, b"/media/text") == b"2"
     assert outbox.retry_refused(member.catalog.writer) == 0
 

@@ -150,14 +150,14 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
     fetcher = world.fetcher()
     fetcher.tracker.provider = SimpleNamespace(open=beginning, is_far=lambda domain: True, read_segments=pytest.fail)
     source = await fetcher.open(world.reference())
-    at_hand = source.at_hand_bytes
+    at_hand = source.attached_bytes
     assert at_hand == min(size_bytes, 2 * SEGMENT_BYTES)
     before = world.service.relayed_bytes
     out = memoryview(bytearray(at_hand))
     await source.fill(0, 0, 2, out)
     assert out == content[:at_hand]
     assert (world.service.relayed_bytes > before) == damaged
-    assert source.at_hand_bytes == 0, "the reader has it now"
+    assert source.attached_bytes == 0, "the reader has it now"
     await fetcher.close()
 
 

@@ -20,7 +20,7 @@ from support.memory import tmp_path as tmp_path
 from collective.admission import LeaveService, RemovalService
 from collective.catalog import Catalog, datastores, holdings, rights
 from collective.catalog.feeds import store_keys
-from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
+from collective.catalog.hosted import free_bytes_to_publish, hosted_here, note_arrived
 from collective.catalog.proofs import ExaminedMember, note_examined
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
 from collective.catalog.retention import overflow, pins, popular
@@ -155,13 +155,13 @@ async def test_what_others_have_here_is_counted_each_day(world: World) -> None:
 def test_a_card_seldom_changes_for_the_room_on_it_and_never_promises_more() -> None:
     free, stated, changes = 10**13, None, 0
     while free > 10**9:
-        if (now := room_to_state(stated, free, 10**13)) != stated:
+        if (now := free_bytes_to_publish(stated, free, 10**13)) != stated:
             stated, changes = now, changes + 1
         assert stated is not None
         assert free * 0.9 - 10**11 <= stated <= free
         free -= 10**9
     assert changes < 100
-    assert room_to_state(stated, 10**13, 10**13) > 9 * 10**12
+    assert free_bytes_to_publish(stated, 10**13, 10**13) > 9 * 10**12
 
 
 async def test_no_copy_goes_on_a_word_that_may_be_old(world: World) -> None:
@@ -264,9 +264,9 @@ async def test_a_host_stands_in_while_a_lost_file_does_not_fit_at_its_owner(worl
     await world.place()
     lost, *_ = world.versions
     holdings.lose(world.alice.writer, [(world.store, lost)])
-    for room_bytes, placed in ((5000, [ALICE, BOB]), (4999, [ALICE, BOB, CAROL]), (5000, [ALICE, BOB, CAROL])):
-        room = Mock(return_value=room_bytes)
-        again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB, CAROL], lambda: EVERYBODY, own_room_bytes=room)
+    for available_bytes, placed in ((5000, [ALICE, BOB]), (4999, [ALICE, BOB, CAROL]), (5000, [ALICE, BOB, CAROL])):
+        room = Mock(return_value=available_bytes)
+        again = Rebalancer(world.alice, lambda *wanted: [ALICE, BOB, CAROL], lambda: EVERYBODY, own_free_bytes=room)
         await again.tick(0.0)
         assert world.alice.reader.placed_members(world.store, lost) == placed
     holdings.hold(world.alice.writer, world.store, [lost])
@@ -295,7 +295,7 @@ async def test_a_full_disk_takes_no_copy_that_is_still_counted(world: World) -> 
     deletion = Deletion(
         world.carol, disk, ChunkGuard(), frozenset, in_step=lambda: next(seen, frozenset()), rest_seconds=0.0
     )
-    deletion.need_room()
+    deletion.request_space()
     await deletion.sweep()
     assert world.carol.database.row("SELECT count(*) FROM held") == (3,)
     assert set(disk.chunks) == world.chunks
@@ -559,7 +559,7 @@ async def test_no_file_leaves_unasked_while_a_node_is_away(world: World, monkeyp
     leaving = overflowing(world, lambda *wanted: [ALICE], None, lambda: EVERYBODY)
     await leaving.tick(0.0)
     assert not leaving.leaving
-    leaving.need_room(1000)
+    leaving.request_space(1000)
     await leaving.tick(1.0)
     assert len(leaving.leaving) == 1
 

@@ -398,14 +398,14 @@ def missing_copies(
     limit: int,
     least_bytes: int = 0,
     most_bytes: int | None = None,
-    room_bytes: float = math.inf,
+    own_free_bytes: float = math.inf,
 ) -> tuple[list[MissingCopy], int]:
     """Up to `limit` copies that this home has to send to a member, in a range of sizes and past the number `after` in
     the member's list for a DataStore; and the last number examined.
 
     In own DataStores: versions that this home holds, and those that it forwards from other holders because they are not
-    placed here or exceed `room_bytes`. In the member's DataStores: versions that this home wrote; the owner sends them
-    on.
+    placed here or exceed `own_free_bytes`. In the member's DataStores: versions that this home wrote; the owner sends
+    them on.
     """
     query = "SELECT coalesce(max(number), 0) FROM missing_copies WHERE domain = ? AND feed_id = ?"
     if (last := writer.database.value(query, member, store_id)) <= after:
@@ -415,7 +415,7 @@ def missing_copies(
         " AND m.number <= ?5 AND v.size_bytes >= ?6 AND (?7 IS NULL OR v.size_bytes <= ?7) ORDER BY m.number LIMIT ?8",
         writer.own_domain,
         member,
-        room_bytes,
+        own_free_bytes,
         after,
         last,
         least_bytes,
@@ -428,14 +428,14 @@ def missing_copies(
 
 
 def missing_copies_numbered(
-    writer: FeedWriter, member: str, numbers: Sequence[int], room_bytes: float = math.inf
+    writer: FeedWriter, member: str, numbers: Sequence[int], own_free_bytes: float = math.inf
 ) -> list[MissingCopy]:
     """Those of a member's lists with these numbers that are still to be sent, in the order given."""
     rows = writer.database.rows(
         f"{_TO_SEND.format('NOT INDEXED')} AND m.number IN (SELECT value FROM json_each(?4))",
         writer.own_domain,
         member,
-        room_bytes,
+        own_free_bytes,
         json.dumps(list(numbers)),
     )
     found = {row[0]: MissingCopy(*row) for row in rows}

@@ -99,7 +99,7 @@ def offered_by(reader: Reader, member: Member) -> int:
     return min(capacity, record.pledge_bytes) - reader.hosted_bytes(member.domain)
 
 
-def room_to_state(stated_bytes: int | None, free_bytes: int, offered_bytes: int) -> int:
+def free_bytes_to_publish(stated_bytes: int | None, free_bytes: int, offered_bytes: int) -> int:
     """The free bytes to publish in the member record. The published value stays while it is close to the real one and
     not above it. A new one is a little below the real one, but at least half of it, even if far more is offered."""
     step = min(max(free_bytes // STEP, offered_bytes // LEAST_STEP), free_bytes // 2)

@@ -6,7 +6,7 @@ listed; a public page has their ids, the encrypted page beside it their keys. *S
 where broken chunks are set aside.
 """
 
-from collective.chunks.chunk_file import room_for
+from collective.chunks.chunk_file import read_buffer_bytes
 from collective.chunks.disk import OtherDisk, is_served
 from collective.chunks.disk_reader import DiskReader
 from collective.chunks.encryption import (
@@ -59,6 +59,6 @@ __all__ = [
     "place_members",
     "rank_hosts",
     "rank_nodes",
-    "room_for",
+    "read_buffer_bytes",
     "verify_hashes",
 ]

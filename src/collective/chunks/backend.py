@@ -81,7 +81,7 @@ class Backend(Protocol):
         """The same for all stores that share their free space. Raises: OSError."""
 
     @property
-    def room_hint(self) -> str:
+    def space_hint(self) -> str:
         """Why the backend can be full while its file system shows free space; empty if it cannot."""
 
     def load(self, folder: int) -> Iterable[tuple[bytes, int]]:

@@ -109,7 +109,7 @@ class Bucket:
     """`objects` is the store below the bucket's prefix, `url` its address, `directory` the node's own folder."""
 
     is_local = False
-    room_hint = ""
+    space_hint = ""
     is_scrubbed = False  # the store checks its disks itself, and reading 20 TB from a rented one is expensive
 
     def __init__(self, objects: Objects, url: str, directory: Path, clock: Clock) -> None:

@@ -7,7 +7,7 @@ The file holds the encrypted bytes, then a trailer of one version byte and the h
     past the page cache     long runs: films are read once, and the copy through the cache is a tenth of serving them
 
 Large chunks are written past the page cache too, which saves a seventh of the processor time of storing them.
-A direct read begins and ends at edges of blocks, so it needs `room_for` its bytes, from the edge of a page on.
+A direct read begins and ends at edges of blocks, so it needs `read_buffer_bytes` its bytes, from the edge of a page on.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ DIRECT_BYTES = MIB  # runs so long are read and written past the page cache
 BLOCK_BYTES = 4 * KIB  # what direct reads are aligned to: the largest block of a disk
 
 
-def room_for(size_bytes: int) -> int:
+def read_buffer_bytes(size_bytes: int) -> int:
     """The memory that a read of so many bytes wants, wherever in the file it begins."""
     return size_bytes if size_bytes < DIRECT_BYTES else -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES + BLOCK_BYTES
 
@@ -229,7 +229,7 @@ class OpenFile:
 
     def read(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview:
         """The bytes in `memory`, from the disk. Raises: BrokenFileError, OSError."""
-        if size_bytes >= DIRECT_BYTES and self._is_direct and len(memory) >= room_for(size_bytes):
+        if size_bytes >= DIRECT_BYTES and self._is_direct and len(memory) >= read_buffer_bytes(size_bytes):
             found = self._read_direct(memory, offset, size_bytes)
             if found is not None:
                 return found

@@ -42,7 +42,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
-from collective.core.pools import Branch, branches_of, room_bytes
+from collective.core.pools import Branch, available_bytes, branches_of
 from collective.core.whole_files import sync_folder, text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -203,7 +203,9 @@ class Disk:
                 if os.path.samestat(os.fstat(file.fileno()), self._opened):
                     if self._still_refuses():
                         return 0
-                    return room_bytes(self.directory, [one for one in self._branches if not self._is_unmounted(one)])
+                    return available_bytes(
+                        self.directory, [one for one in self._branches if not self._is_unmounted(one)]
+                    )
         except OSError as error:
             refusal = whole_disk_error(error, f"{self.directory} cannot be written to")
             if error.errno != errno.EROFS:
@@ -233,7 +235,7 @@ class Disk:
         return False
 
     @property
-    def room_hint(self) -> str:
+    def space_hint(self) -> str:
         if unused := [str(branch.folder) for branch in self._branches if not branch.takes_files]:
             return f"for more of the pool, make these writable folders on RW branches: {', '.join(unused)}"
         if self._branches or self._refused_path:
@@ -245,7 +247,7 @@ class Disk:
         """A pool gets a different id than a journal on it, or the node's free space would be computed from
         `statvfs`."""
         devices = sorted({branch.device for branch in self._branches if branch.takes_files})
-        return file_system_name(self.directory) + (f" {devices}".encode() if self.room_hint else b"")
+        return file_system_name(self.directory) + (f" {devices}".encode() if self.space_hint else b"")
 
     def ensure_ours(self) -> None:
         """Raises: Misconfigured if this disk was remounted or swapped: the open descriptors refer to the old file
@@ -414,7 +416,7 @@ def _make_on_all_branches(folder: Path) -> None:
         _make_on_all_branches(folder.parent)
         for branch in branches_of(folder.parent):
             if branch.needs_folders:
-                with contextlib.suppress(OSError):  # `room_hint` names it
+                with contextlib.suppress(OSError):  # `space_hint` names it
                     (branch.folder / folder.name).mkdir()
         folder.mkdir(exist_ok=True)
 

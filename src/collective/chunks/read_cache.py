@@ -9,7 +9,7 @@ bytes.
     edges/   the chunks at the beginnings and ends of large files, which media servers read again and again
     pages/   the lists of a version's chunks, with their encrypted keys
 
-A file's mtime is the time of its last use. `cache_room` decides what is evicted.
+A file's mtime is the time of its last use. `cache_space` decides what is evicted.
 """
 
 from __future__ import annotations

@@ -163,7 +163,7 @@ class ChunkStore:
                 return arriving, False
             free_bytes = self._free_bytes(free_on_disk) - self._writing_bytes
             if size_bytes > free_bytes:
-                hint = self.backend.room_hint
+                hint = self.backend.space_hint
                 raise Full(
                     f"the storage is full: {format_shortfall(size_bytes, free_bytes)}",
                     f"make room on its disk, raise --storage, or add a node{hint and f'; {hint}'}",
@@ -242,8 +242,8 @@ class ChunkStore:
         """Encrypted segments as they are stored, somewhere in `memory`: the reader verifies them.
 
         `count` may reach beyond the chunk's end. `memory` must hold the segments that exist; large reads are faster if
-        it is page-aligned and sized by `room_for`. Raises: NotFound (no such chunk or segment), Corrupt (the file is
-        gone, short or unreadable; it is set aside), Misconfigured, ValueError.
+        it is page-aligned and sized by `read_buffer_bytes`. Raises: NotFound (no such chunk or segment), Corrupt (the
+        file is gone, short or unreadable; it is set aside), Misconfigured, ValueError.
         """
         with self._reading(id_) as file:
             return file.read(memory, *range_of(file.size_bytes, first, count, memory))
@@ -506,19 +506,19 @@ class ChunkStore:
         no_inodes = not free_on_disk and lacks_inodes(self.backend.directory)
         with self._lock:
             trouble = self._last_disk_error or refusal
-            used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
+            used, disk_free = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
             return lane_pb2.NodeStatusReply(
-                capacity_bytes=min(self._capacity_bytes, used + disk_room),
+                capacity_bytes=min(self._capacity_bytes, used + disk_free),
                 used_bytes=used,
                 free_bytes=self._free_bytes(free_on_disk),
                 # 0 tells the owner that the disk may be wiped, and an unreadable chunk may be the only copy
                 chunk_count=len(self._index) or self.backend.unreadable_count(),
                 quarantined_count=quarantined_count,
                 reserve_bytes=self._reserve_bytes,
-                disk_room_bytes=disk_room,
+                disk_room_bytes=disk_free,
                 disk_errors=self._disk_errors,
                 last_disk_error=trouble.message if trouble else "",
-                last_disk_hint=trouble.hint if trouble else self.backend.room_hint,
+                last_disk_hint=trouble.hint if trouble else self.backend.space_hint,
                 store_fault=store_fault(trouble),
                 lacks_inodes=no_inodes,
                 file_system=file_system,

@@ -96,8 +96,8 @@ def _mount_line(mount: dict[str, Any]) -> str:
 
 
 def _cache_problem(cache: dict[str, Any]) -> str:
-    no_room = f"{cache['folder']} has no room to spare, or cannot be used" if cache.get("lacks_room") else ""
-    return cache.get("trouble") or no_room
+    no_space = f"{cache['folder']} has no room to spare, or cannot be used" if cache.get("lacks_room") else ""
+    return cache.get("trouble") or no_space
 
 
 def _cache_line(mount: dict[str, Any], own_domain: str) -> str:

@@ -72,7 +72,7 @@ def _size_bytes(text: str) -> int:
     return int(text.rstrip("KMGT")) << 10 * ("KMGT".find(text[-1]) + 1)
 
 
-def room_bytes(folder: Path, branches: Sequence[Branch] = ()) -> int:
+def available_bytes(folder: Path, branches: Sequence[Branch] = ()) -> int:
     """Free space for new files in a folder, given its `branches_of`; 0 if no inodes are left. Raises: OSError."""
     if not branches:
         figures = os.statvfs(folder)
@@ -81,5 +81,5 @@ def room_bytes(folder: Path, branches: Sequence[Branch] = ()) -> int:
     for branch in branches:
         if branch.takes_files:
             with suppress(OSError):  # the pool passes over a failing disk too
-                by_device[branch.device] = max(0, room_bytes(branch.root) - branch.min_free_bytes)
+                by_device[branch.device] = max(0, available_bytes(branch.root) - branch.min_free_bytes)
     return sum(by_device.values())

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from collective.catalog import Reader
 from collective.catalog.queries.copy_totals import copy_totals
-from collective.chunks.cache_room import CacheRoom
+from collective.chunks.cache_space import CacheSpace
 from collective.chunks.file_systems import file_system_id
 from collective.chunks.read_cache import ReadCache
 from collective.core.address import parse_address
@@ -42,11 +42,11 @@ async def open_disk_cache(
         )
     folder, fetcher = place / FOLDER, side.fetcher
     _prepare(folder)
-    room = CacheRoom(folder, limit_bytes, lambda: promised_bytes(home, side.reader, folder))
-    cache = DiskCache(ReadCache(folder, fetcher.clock.wall, keeps=keeps), room, fetcher.clock, fetcher.observer)
+    space = CacheSpace(folder, limit_bytes, lambda: promised_bytes(home, side.reader, folder))
+    cache = DiskCache(ReadCache(folder, fetcher.clock.wall, keeps=keeps), space, fetcher.clock, fetcher.observer)
     await cache.open()
     fetcher.cache = cache
-    upkeep = asyncio.create_task(cache.keep_room())
+    upkeep = asyncio.create_task(cache.watch_free_space())
     try:
         yield cache
     finally:

@@ -13,7 +13,7 @@ from shlex import quote
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
-from collective.core.pools import branches_of, room_bytes
+from collective.core.pools import available_bytes, branches_of
 from collective.core.sizes import format_size
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
@@ -128,7 +128,7 @@ def _disk(path: Path, *, holds_database: bool) -> Check:
     if holds_database and place is not None and place.kind in NETWORK_FILE_SYSTEMS:
         message = f"{path} is on another machine ({place.kind}), where SQLite's locks and WAL do not work"
         return Check("disk", "error", message, "keep the home on a local disk")
-    free = room_bytes(path, branches_of(path))
+    free = available_bytes(path, branches_of(path))
     if free < LITTLE_SPACE_BYTES:
         return Check("disk", "warning", f"{path} has {format_size(free)} left", "make room")
     return Check("disk", "ok", f"{path}: {format_size(free)} free")

@@ -25,7 +25,7 @@ from collective.health.finding import CHECKING, MEMBER_NODE_DOWN, Finding
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
-from collective.transfer.replicas.placement import members_without_room
+from collective.transfer.replicas.placement import full_members
 from collective.wire import lane_pb2
 
 CERTIFICATE_WARNING_SECONDS = 14 * 86400.0  # it should have been renewed when 30 days were left
@@ -299,7 +299,7 @@ def failed_findings(failed: Iterable[str]) -> Iterable[Finding]:
 
 def full_member_notes(reader: Reader) -> Iterable[Finding]:
     """Members that hold copies of this home's files and take no more."""
-    for domain in sorted(members_without_room(reader)):
+    for domain in sorted(full_members(reader)):
         if totals_at(reader, domain).held:
             yield Finding(
                 "note",

@@ -89,7 +89,7 @@ class Source(Protocol):
     def layout(self) -> VersionLayout: ...
 
     @property
-    def at_hand_bytes(self) -> int:
+    def attached_bytes(self) -> int:
         """How many leading plain bytes came with the ticket. The first `read_short` of them sends no request."""
         ...
 

@@ -375,8 +375,8 @@ def _guarded(handler: DataHandler, callers: CallerKind, own_domain: str) -> Data
     if not isinstance(handler, QuickHandler):
         return answer
 
-    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> QuickReply:
+    def at_once(caller: DataCaller, head: bytes, body: memoryview, out: memoryview) -> QuickReply:
         check_caller(caller.peer, own_domain, callers)
-        return handler.at_once(caller, head, body, room)
+        return handler.at_once(caller, head, body, out)
 
     return QuickHandler(at_once, answer)

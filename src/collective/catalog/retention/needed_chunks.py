@@ -112,7 +112,7 @@ def find_unneeded(
     released = yield from _find_released(writer)
     pages = {name for _, layout in released for name in (*layout.pages, *layout.key_pages)}
     search = _Search(writer, chunks, pages, set(bases))
-    search.taken_back()
+    search.rolled_back()
     yield
     yield from search.queued()
     yield from search.versions(found, in_step)
@@ -210,7 +210,7 @@ class _Search:
                 self.lacking.add(store_id)
         return before - self._chunks.total_bytes
 
-    def taken_back(self) -> None:
+    def rolled_back(self) -> None:
         """Mark the versions of superseded entries that are not signed again yet."""
         query = "SELECT a.feed_id, a.entry FROM abandoned a JOIN datastores d USING (feed_id)"
         with self._writer.database.each(query) as rows:

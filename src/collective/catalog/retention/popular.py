@@ -44,14 +44,14 @@ def is_later_day(first: float, now: float) -> bool:
     return is_apart and time.localtime(first)[:3] != time.localtime(now)[:3]
 
 
-def lacking_room(free_bytes: int, total_bytes: int) -> int:
+def missing_space_bytes(free_bytes: int, total_bytes: int) -> int:
     """How many bytes must be freed to restore the reserve of `FREE_PART`; negative if more is free."""
     return -(-total_bytes // FREE_PART) - free_bytes
 
 
-def has_room(size_bytes: int, free_bytes: int, total_bytes: int) -> bool:
+def has_space(size_bytes: int, free_bytes: int, total_bytes: int) -> bool:
     """Whether a popular copy may be made on nodes with this free space and capacity."""
-    return total_bytes > 0 and lacking_room(free_bytes - size_bytes, total_bytes) <= 0
+    return total_bytes > 0 and missing_space_bytes(free_bytes - size_bytes, total_bytes) <= 0
 
 
 def longest_unread(files: Iterable[PopularFile], wanted_bytes: int) -> list[PopularFile]:

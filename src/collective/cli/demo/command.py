@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, DownloadColumn, Progress, TaskProgressColumn, TextColumn, TransferSpeedColumn
 
-from collective.cli.demo.film import Film, make_film, make_noise, need_ffmpeg, need_room, pace_of, take_film
+from collective.cli.demo.film import Film, check_free_space, make_film, make_noise, need_ffmpeg, pace_of, take_film
 from collective.cli.demo.homes import DemoHome, end_group, start_group, wait_until
 from collective.cli.demo.mount import CACHE_SIZE, DemoMount, missing_for_mount, timed_read
 from collective.cli.demo.playback import Pacing, Playback, play
@@ -34,7 +34,7 @@ from collective.core.sizes import format_size
 FILM_ADDRESS = "/media/movies/film.mkv"
 SAMPLE_ADDRESS = "/media/movies/sample.bin"
 SAMPLE_BYTES = 256 << 20
-ROOM_BYTES = 2_500_000_000  # film and sample: the originals and two copies of each
+NEEDED_BYTES = 2_500_000_000  # film and sample: the originals and two copies of each
 SMALL_PLEDGE = "100MB"  # less than either file: carol is never asked to hold a copy
 OVERTIME_SECONDS = 60.0  # a film that ends this much late is not playing
 PAUSE_LIMIT_KILLED_SECONDS = 1.0  # a killed process resets its connections: the reader knows at once
@@ -130,12 +130,12 @@ class Story:
 
     def _get_film(self, film_file: Path | None) -> Film:
         if film_file is None:
-            need_room(self._folder, ROOM_BYTES)
+            check_free_space(self._folder, NEEDED_BYTES)
             self.say("Making a film of 25 s that is larger than every cache on the way …")
             film = make_film(self._folder / "film.mkv")
         else:
             size_bytes = film_file.stat().st_size if film_file.is_file() else 0
-            need_room(self._folder, ROOM_BYTES + 3 * size_bytes)
+            check_free_space(self._folder, NEEDED_BYTES + 3 * size_bytes)
             film = take_film(film_file, self._folder)
         pace = pace_of(film.size_bytes, film.seconds)
         size = format_size(film.size_bytes)

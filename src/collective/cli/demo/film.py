@@ -44,7 +44,7 @@ def need_ffmpeg(say: Callable[[str], None]) -> None:
         raise Misconfigured(f"ffmpeg could not be installed: {done.stderr.strip()[-300:]}", hint)
 
 
-def need_room(folder: Path, size_bytes: int) -> None:
+def check_free_space(folder: Path, size_bytes: int) -> None:
     """Raises: Full when the disk under `folder` has less than `size_bytes` free."""
     free = shutil.disk_usage(folder).free
     if free < size_bytes:
@@ -72,7 +72,7 @@ def take_film(source: Path, folder: Path) -> Film:
     if not source.is_file():
         raise NotFound(f"there is no film {source}")
     if source.suffix.lower() in _NEEDS_SEEKING:
-        need_room(folder, source.stat().st_size * 5)
+        check_free_space(folder, source.stat().st_size * 5)
         streamable = folder / "film.mkv"
         words = ["ffmpeg", "-v", "error", "-nostdin", "-y", "-i", str(source), "-map", "0:v:0", "-map", "0:a:0?"]
         _run([*words, "-c", "copy", str(streamable)], f"put {source.name} into a Matroska file")

@@ -14,7 +14,7 @@ from collective.admission.machines import machine_keys
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.hosted import hosted_here, room_to_state
+from collective.catalog.hosted import free_bytes_to_publish, hosted_here
 from collective.catalog.key_backups import key_backup
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
@@ -28,7 +28,7 @@ from collective.daemon.home import Home
 from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
 from collective.transfer.nodes.absent_nodes import unregistered_nodes
-from collective.transfer.nodes.free_space import nodes_room
+from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.replicas.rebalancing import Rebalancer
@@ -211,7 +211,7 @@ class Maintenance:
         """The free space for other members that the next member record states; None while it is unknown. A decrease is
         published only after `NO_SPACE_SECONDS`, since a restarting node is away for a moment."""
         stated = record.free_bytes if record.HasField("free_bytes") else None
-        room, _ = nodes_room(self._nodes.all())
+        room, _ = space_on_nodes(self._nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
         if self._no_space_since is not None and pledge_bytes:
             return stated
@@ -222,7 +222,7 @@ class Maintenance:
                 self._less_space_since = self._now()
             if self._now() - self._less_space_since < NO_SPACE_SECONDS:
                 return stated
-        return room_to_state(stated, free, pledge_bytes)
+        return free_bytes_to_publish(stated, free, pledge_bytes)
 
     async def _update_keys(self) -> None:
         """Keep the backup of this home's keys up to date, and revoke the keys of a lost machine whose place this one

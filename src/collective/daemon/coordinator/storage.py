@@ -71,7 +71,7 @@ class Storage:
             self.chunk_repair.losses.check_soon,
             present,
             context.copy_waiters,
-            nodes.room_if_full,
+            nodes.free_bytes_if_full,
         )
         unconfirmed = partial(
             unconfirmed_members, catalog, coordinators, present, self.chunk_repair.losses.has_compared
@@ -96,12 +96,12 @@ class Storage:
         self.overflow = Overflow(
             catalog,
             nodes,
-            MemberChooser(catalog, nodes, own_domain, present, context.history.often_away, surely_room=True),
+            MemberChooser(catalog, nodes, own_domain, present, context.history.often_away, needs_certain_space=True),
             self.examiner.shows_every_chunk,
             gossip.in_step,
             self.deletion.soon,
         )
-        nodes.when_full = self._need_room
+        nodes.when_full = self._request_space
         nodes.has_overflow = lambda: any(map(overflows, catalog.reader.own_datastores()))
 
     def handlers(self) -> Mapping[str, Handler]:
@@ -138,9 +138,9 @@ class Storage:
     def _awaits_node(self) -> bool:
         return bool(unregistered_nodes(self._context.catalog.reader, self._context.nodes))
 
-    def _need_room(self, needed_bytes: int) -> None:
-        self.deletion.need_room()
-        self.overflow.need_room(needed_bytes)
+    def _request_space(self, needed_bytes: int) -> None:
+        self.deletion.request_space()
+        self.overflow.request_space(needed_bytes)
 
 
 def keeps_popular_files(configured: Iterable[DataStoreConfig], store: DataStore) -> bool:

@@ -236,7 +236,7 @@ class CoordinatorServices:
             storage.overflow.leaving,
             context.peer_directory.away,
             storage.copies.refusing,
-            context.nodes.room_if_full,
+            context.nodes.free_bytes_if_full,
         )
         return Maintenance(context, storage.relay.policy, placement)
 

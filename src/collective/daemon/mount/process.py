@@ -162,11 +162,11 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         with suppress(OSError):  # a full disk: it is written later
             stack.enter_context(locked_file(record.with_suffix(".lock")))
             _write_record(record, _figures(parts))
-        keep_up(partial(_write_statistics, parts, record))
+        supervise(partial(_write_statistics, parts, record))
         background.append(group.create_task(report_ready()))
 
-    def keep_up(work: Work) -> None:
-        background.append(group.create_task(kept_up(work, observer)))
+    def supervise(work: Work) -> None:
+        background.append(group.create_task(restart_on_error(work, observer)))
 
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
@@ -174,12 +174,12 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     space = ReadOnlySpace(side.reader, parts.clock).get if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
-    keep_up(parts.watch.run)
-    keep_up(partial(stay_connected, side))
-    keep_up(partial(watch_addresses, side.paths.network_changed))
-    keep_up(partial(stay_renewed, side.credentials, side.trust, home.identity, parts.clock, observer))
+    supervise(parts.watch.run)
+    supervise(partial(stay_connected, side))
+    supervise(partial(watch_addresses, side.paths.network_changed))
+    supervise(partial(stay_renewed, side.credentials, side.trust, home.identity, parts.clock, observer))
     if servers:
-        keep_up(media.run)
+        supervise(media.run)
     if parts.committer is not None and writer is not None:
         # not restarted: it handles its own exceptions, and one during shutdown must not start it again
         background.append(group.create_task(parts.committer.run(writer)))
@@ -220,7 +220,7 @@ def _may_read(side: ReadSide, reference: VersionReference) -> bool:
     return is_own or side.reader.may_read_here(reference.store_id, side.fetcher.clock.wall())
 
 
-async def kept_up(work: Work, observer: Observer) -> None:
+async def restart_on_error(work: Work, observer: Observer) -> None:
     """Run background work until it is cancelled. An unexpected exception is logged and the work restarted, so that
     programs keep their open files."""
     while True:
@@ -309,7 +309,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
             "folder": str(settings.cache_folder),
             "limit_bytes": settings.disk_cache_bytes,
             "read_bytes": cache.read_bytes,
-            "lacks_room": cache.lacks_room,
+            "lacks_room": cache.lacks_space,
             "trouble": cache.trouble,
         },
         "reads": parts.reader.statistics.reads,

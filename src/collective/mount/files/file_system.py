@@ -335,7 +335,7 @@ class FileSystem:
             if not has_waited:
                 if (stale := self._kernel_cache.stale_attributes(node)) is None:
                     break
-                await self._files.take_back(stale)
+                await self._files.invalidate(stale)
             try:
                 node = self._view.get(node.ino)
             except NotFound:

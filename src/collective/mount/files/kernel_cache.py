@@ -228,7 +228,7 @@ class KernelCache:
         for entry, ino in [(entry, ino) for entry, (ino, _) in self._entries.items() if entry[1] in names]:
             yield None if self._current_ino(*entry) == ino else Invalidation(*entry, stale_for=ino)
 
-    def taken_back(self, batch: Sequence[Invalidation], began: float) -> None:
+    def note_invalidated(self, batch: Sequence[Invalidation], began: float) -> None:
         """Record invalidations that started at the time `began`. What the kernel cached since then stays tracked."""
         for stale in batch:
             if stale.name is None:

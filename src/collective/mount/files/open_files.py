@@ -77,7 +77,7 @@ class OpenedFile(NamedTuple):
 
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
-    `is_locked`, `take_back`, `invalidations_of` and `revalidate`."""
+    `is_locked`, `invalidate`, `invalidations_of` and `revalidate`."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class OpenFiles:
         self._size_locks = WeakValueDictionary[int, asyncio.Lock]()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
-        self.take_back: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
+        self.invalidate: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
         """Has the kernel drop a name, attributes or pages."""
         self.invalidations_of: Callable[[int], list[asyncio.Future[None]]] = lambda ino: []
         self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
@@ -117,7 +117,7 @@ class OpenFiles:
         """Have the kernel drop a name, for which it locks the folder. A request that `holds_inode` waits only briefly:
         an unlink or rename may hold the folder until it gets that inode."""
         timeout = REVALIDATE_SECONDS if holds_inode else None
-        await asyncio.wait({self._invalidations.start(self.take_back(name))}, timeout=timeout)
+        await asyncio.wait({self._invalidations.start(self.invalidate(name))}, timeout=timeout)
 
     async def wait_for_invalidations(self, node: Node) -> bool:
         """Wait for the running invalidations of a file; whether there were any."""
@@ -131,7 +131,7 @@ class OpenFiles:
 
     async def stop(self) -> None:
         """Cancel all invalidations, and start no more."""
-        self.revalidate, self.take_back = None, _nothing_cached
+        self.revalidate, self.invalidate = None, _nothing_cached
         await self._invalidations.cancel()
 
     def is_open(self, ino: int) -> bool:
@@ -321,7 +321,7 @@ class OpenFiles:
                 opened.growth = Growth(opened.ino, size_bytes, self._invalidations, self._invalidate)
 
     async def _invalidate(self, stale: Invalidation) -> None:
-        await self.take_back(stale)  # which `stop` replaces
+        await self.invalidate(stale)  # which `stop` replaces
 
     async def _unpin_when_unlocked(self, opened: OpenInode) -> None:
         """Switch a pinned file to its new content once the lock is gone and the kernel has no old pages."""
@@ -332,7 +332,7 @@ class OpenFiles:
             if self.is_locked(opened.ino):
                 continue
             reads = opened.cached_reads
-            await self.take_back(Invalidation(opened.ino))
+            await self.invalidate(Invalidation(opened.ino))
             if opened.cached_reads == reads and opened.is_pinned and not self.is_locked(opened.ino):
                 self._unpin(opened)
 
@@ -492,7 +492,7 @@ class OpenFiles:
     async def _drop_pages(self, opened: OpenInode) -> None:
         """Have the kernel drop the pages that it has or waits for."""
         reads = opened.cached_reads
-        await self.take_back(Invalidation(opened.ino))
+        await self.invalidate(Invalidation(opened.ino))
         opened.dropped_reads = max(opened.dropped_reads, reads)
 
     def attributes_changed(self, node: Node) -> None:

@@ -147,7 +147,7 @@ class Invalidator:
                 await asyncio.wait(threads[-1:], timeout=BATCH_SECONDS)
         finally:
             await finish(asyncio.gather(*threads))
-        self.kernel_cache.taken_back(batch, began)
+        self.kernel_cache.note_invalidated(batch, began)
 
 
 async def _regularly() -> AsyncIterator[None]:

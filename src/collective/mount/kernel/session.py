@@ -81,7 +81,7 @@ async def run_mount(
                 files = OpenFiles(names, reader, preparation=library.preparation)
                 kernel_cache = KernelCache(names, settings.names_timeout_seconds)
             invalidator = Invalidator(kernel_cache, partial(_note, names.root().ino, observer), observer)
-            files.take_back = invalidator.invalidate
+            files.invalidate = invalidator.invalidate
             files.invalidations_of = invalidator.under_way
             now = asyncio.get_running_loop().time
             file_system = FileSystem(names, files, kernel_cache, now, library.space, changes)

@@ -368,7 +368,7 @@ class ContentReader:
     def _take_source(self, content: Content, source: Source) -> None:
         """Attach the source, and decrypt the first bytes if they came with the ticket."""
         content.use(source)
-        if size_bytes := source.at_hand_bytes:
+        if size_bytes := source.attached_bytes:
             self._short.fetch_beginning(content, source, min(size_bytes, MOST_SHORT_BYTES))
 
 

@@ -173,8 +173,8 @@ class IncomingCalls:
         request, handler = _Request(caller, header, head, body), self._handlers.get(header.method)
         if isinstance(handler, QuickHandler) and self._queue.is_free:
             buffer = self._memory.take(FRONT_BYTES + SHORT_ANSWER_BYTES)
-            room = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
-            self._serve_at_once(request, buffer, partial(handler.at_once, caller, head, body, room))
+            out = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
+            self._serve_at_once(request, buffer, partial(handler.at_once, caller, head, body, out))
         else:
             self._serve_by_task(request)
 

@@ -23,7 +23,7 @@ from collective.core.sizes import KIB, MIB
 from collective.identity import ComponentKind, Credentials, PeerIdentity, fingerprint
 from collective.identity.certificates import parse_certificate
 from collective.net.methods import Caller, Handler
-from collective.transfer.content.tickets_ahead import VERSIONS_REPORTED
+from collective.transfer.content.ticket_prefetch import VERSIONS_REPORTED
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.relay import ChunkPrefix, RelayService
 from collective.transfer.nodes.ticket_issuer import TicketIssuer

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from collective.chunks.cache_room import CacheRoom
+from collective.chunks.cache_space import CacheSpace
 from collective.chunks.read_cache import CachedRun, ReadCache, open_found
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
@@ -31,16 +31,16 @@ BACK_OFF_FACTOR = 5  # the cache is left alone for so many times as long as a re
 BACK_OFF_SECONDS = 10.0  # … and at most so long
 QUEUE_BYTES = 32 * MIB
 READERS = 4
-ROOM_SECONDS = 60.0  # between two checks whether other programs have filled the disk
+SPACE_CHECK_SECONDS = 60.0  # between two checks whether other programs have filled the disk
 MOST_NAMES = 100_000  # of versions that are here: 10 MB
 
 
 class DiskCache:
     """One for each process. Its calls do not block, and never raise because of the disk."""
 
-    def __init__(self, files: ReadCache, room: CacheRoom, clock: Clock, observer: Observer) -> None:
+    def __init__(self, files: ReadCache, space: CacheSpace, clock: Clock, observer: Observer) -> None:
         self._files = files
-        self._room = room
+        self._space = space
         self._clock = clock
         self._observer = observer
         self._memory = BufferPool(4 * MIB)
@@ -66,11 +66,11 @@ class DiskCache:
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writer.shutdown(wait=False, cancel_futures=True)
 
-    async def keep_room(self) -> None:
+    async def watch_free_space(self) -> None:
         """Evict when other programs fill the disk. Ends by cancellation."""
         while True:
-            await asyncio.sleep(ROOM_SECONDS)
-            await asyncio.get_running_loop().run_in_executor(self._writer, self._room.look_for_others)
+            await asyncio.sleep(SPACE_CHECK_SECONDS)
+            await asyncio.get_running_loop().run_in_executor(self._writer, self._space.look_for_others)
 
     # ------------------------------------------------------------ reading
 
@@ -149,9 +149,9 @@ class DiskCache:
     # ------------------------------------------------------------ writing
 
     @property
-    def lacks_room(self) -> bool:
+    def lacks_space(self) -> bool:
         """Whether the last check found no free space for the cache."""
-        return self._room.is_closed
+        return self._space.is_closed
 
     @property
     def trouble(self) -> str:
@@ -166,7 +166,7 @@ class DiskCache:
 
     async def trim(self) -> None:
         """Finish the writes, and evict now what the next writer would."""
-        await asyncio.get_running_loop().run_in_executor(self._writer, self._room.look)
+        await asyncio.get_running_loop().run_in_executor(self._writer, self._space.look)
 
     def keep(self, run: CachedRun, hashes: bytes, encrypted: memoryview, written: Callable[[], None]) -> None:
         """Write verified segments some time. `written` is called once `encrypted` is not needed any more."""
@@ -190,9 +190,9 @@ class DiskCache:
 
     def _write(self, size_bytes: int, write: Callable[[], int], on_end: Callable[[bool], None]) -> None:
         def write_in_limits() -> bool:
-            if has_room := self._room.take(size_bytes):
-                self._room.take(max(0, write() - size_bytes))
-            return has_room
+            if has_space := self._space.take(size_bytes):
+                self._space.take(max(0, write() - size_bytes))
+            return has_space
 
         self._queued_bytes += size_bytes
         writing = asyncio.get_running_loop().run_in_executor(self._writer, write_in_limits)

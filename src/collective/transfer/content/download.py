@@ -18,7 +18,7 @@ from functools import partial
 from typing import NamedTuple
 
 from collective.catalog import VersionReference
-from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, room_for
+from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, read_buffer_bytes
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
@@ -44,7 +44,7 @@ from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.routes import BUSY_DISK_SECONDS, CALL_TIMEOUT_SECONDS
 from collective.transfer.content.short_reads import ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.content.tickets_ahead import TicketAhead
+from collective.transfer.content.ticket_prefetch import PrefetchedTicket
 from collective.transfer.content.version_holders import BACK_OFF_SECONDS, HolderTracker, VersionHolders
 from collective.transfer.content.version_pages import KnownChunk, VersionPages
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -122,7 +122,7 @@ class Fetcher:
             return None
         if self.has_cached(reference):
             return VersionSource(self, reference, key)
-        if (ahead := self.provider.take_ahead(reference.version_id)) is None:
+        if (ahead := self.provider.take_prefetched(reference.version_id)) is None:
             return None
         source = VersionSource(self, reference, key)
         source.prepare_with(ahead)
@@ -194,7 +194,7 @@ class VersionSource:
         ):
             self._cached = CachedVersion(fetcher.cache, self._pages)
         self._beginning: _Answer | None = None  # came with the ticket: a program that opens a file reads it next
-        self.at_hand_bytes = 0  # plain bytes of it
+        self.attached_bytes = 0  # plain bytes of it
         self._unreported_bytes = 0  # that were read
 
     # ------------------------------------------------------------ holders
@@ -217,7 +217,7 @@ class VersionSource:
         tasks = [self._tracker.ask_in_background(best)]
         if self._fetcher.is_patient and self.layout.size_bytes <= SEGMENT_BYTES:
             await asyncio.wait(tasks, timeout=holders[0].patience_seconds)
-            if self.at_hand_bytes:
+            if self.attached_bytes:
                 return  # all of it came with the ticket, and a second one would cost as much again
         tasks.append(self._tracker.ask_in_background(self._get_ready(holders[1], with_content=False)))
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
@@ -230,7 +230,7 @@ class VersionSource:
         if await request.wait({tasks[0]: holders[0]}, holders[1:2]) is None:
             self._note_wait(holders[0], rate, began, self._pages.chunk(0))
 
-    def prepare_with(self, ahead: TicketAhead) -> None:
+    def prepare_with(self, ahead: PrefetchedTicket) -> None:
         """As `prepare`, without waiting. Most files are only looked at, so other holders are not asked yet."""
         self._holders.begin_with(ahead.issuer, ahead.ticket)
         self._learn(ahead.issuer, ahead.ticket, ahead.encrypted)
@@ -269,7 +269,7 @@ class VersionSource:
             self._beginning = _Answer(domain, opened.hashes, memoryview(encrypted))
             is_whole = len(encrypted) >= encrypted_size(chunk.size_bytes)
             segments = len(encrypted) // ENCRYPTED_SEGMENT_BYTES
-            self.at_hand_bytes = chunk.size_bytes if is_whole else segments * SEGMENT_BYTES
+            self.attached_bytes = chunk.size_bytes if is_whole else segments * SEGMENT_BYTES
 
     # ------------------------------------------------------------ pages
 
@@ -337,10 +337,10 @@ class VersionSource:
 
     def _read_beginning(self, chunk: KnownChunk, first: int, out: memoryview) -> bool:
         """Fill `out` from the bytes that came with the ticket, if they cover it. They serve once: the caller caches."""
-        if self._beginning is None or chunk.index or first or len(out) > self.at_hand_bytes:
+        if self._beginning is None or chunk.index or first or len(out) > self.attached_bytes:
             return False
         domain, hashes, encrypted = self._beginning
-        self._beginning, self.at_hand_bytes = None, 0
+        self._beginning, self.attached_bytes = None, 0
         encrypted = encrypted[: encrypted_size(len(out))]
         try:
             chunk.decrypt(hashes, 0, encrypted, out)
@@ -354,7 +354,7 @@ class VersionSource:
 
     def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> asyncio.Future[bool] | None:
         chunk = self._pages.chunk(chunk_index)
-        if self.at_hand_bytes and chunk is not None and self._read_beginning(chunk, first_segment, out):
+        if self.attached_bytes and chunk is not None and self._read_beginning(chunk, first_segment, out):
             done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             done.set_result(True)
             return done
@@ -515,7 +515,7 @@ class VersionSource:
         fetcher, with_hashes, count = self._fetcher, not chunk.hashes, segment_count(plain_bytes)
         list_bytes = HASH_BYTES * segment_count(chunk.size_bytes) if with_hashes else 0
         size_bytes = list_bytes + encrypted_size(plain_bytes)
-        buffer = fetcher.memory.take(room_for(size_bytes))
+        buffer = fetcher.memory.take(read_buffer_bytes(size_bytes))
         memory = memoryview(buffer)
 
         async def ask() -> tuple[bytes, memoryview]:

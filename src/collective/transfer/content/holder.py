@@ -97,7 +97,7 @@ class Holder:
     @property
     def node_name(self) -> str:
         """Of the node that gave the last bytes, or that has the version by its ticket; else ""."""
-        is_known = self._route_of or self._holding or sum(not route.stands_in for route in self._routes) == 1
+        is_known = self._route_of or self._holding or sum(not route.is_relay for route in self._routes) == 1
         return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
 
     @property
@@ -111,12 +111,12 @@ class Holder:
         route = self._route_of.get(chunk_id, self._route)
         if self.opened is None or route is None or self.clock.wall() >= self._renew_at:
             return None
-        if not route.stands_in and (shown := route.shown(page_index)):
+        if not route.is_relay and (shown := route.shown(page_index)):
             return shown
         *direct, relay = self._routes
         unreached = [not one.node.lane_addresses or self.connections.why_relayed(one.node) for one in direct]
-        is_relayed = any(unreached) if route.stands_in else all(unreached)
-        return relay.shown(page_index) if relay.stands_in and is_relayed else None
+        is_relayed = any(unreached) if route.is_relay else all(unreached)
+        return relay.shown(page_index) if relay.is_relay and is_relayed else None
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The reply that has a valid ticket; `with_content` applies to the first request only. A ticket is renewed long
@@ -170,7 +170,7 @@ class Holder:
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened, self.refuses_ticket = opened, False
         self._routes = [NodeRoute(node, self.connections) for node in opened.nodes]
-        named = (route for route in self._routes if route.node.address == opened.holding_node and not route.stands_in)
+        named = (route for route in self._routes if route.node.address == opened.holding_node and not route.is_relay)
         self._holding = next(named, None)
         self._route = self._holding or next(iter(self._routes), None)
         self._route_of.clear()
@@ -181,7 +181,7 @@ class Holder:
     def _all_routes(self, opened: control_pb2.OpenVersionReply, chunk_id: bytes) -> Iterator[NodeRoute | StreamRoute]:
         """The routes in the order to try them: nodes, the likeliest first; the coordinator's relay; gRPC."""
         last = self._route_of.get(chunk_id, self._route)
-        yield from sorted(self._routes, key=lambda one: (one.stands_in, one is not last, one is not self._holding))
+        yield from sorted(self._routes, key=lambda one: (one.is_relay, one is not last, one is not self._holding))
         if not self.connections.is_last_resort(opened.nodes[-1].address):
             yield StreamRoute(partial(self.provider.read_segments, self.domain), opened)
 
@@ -237,9 +237,9 @@ class Holder:
         reasons: list[CollectiveError] = [NotFound(f"{self.domain} does not have that chunk")]
         unreached = needs_relay = False
         for route in self._all_routes(opened, wanted.request.chunk_id):
-            if route.stands_in and not unreached:
+            if route.is_relay and not unreached:
                 break  # the nodes themselves have answered
-            if needs_relay and not route.stands_in:
+            if needs_relay and not route.is_relay:
                 continue  # each would cost a round trip, and the coordinator asks them anyway
             began = self.clock.monotonic()
             try:
@@ -247,7 +247,7 @@ class Holder:
             except (NotFound, Refused, Unreachable) as error:
                 if isinstance(error, Refused) and opened is self.opened:  # else another read has a new one
                     self.opened = None
-                unreached = isinstance(error, Unreachable) or (unreached and not route.stands_in)
+                unreached = isinstance(error, Unreachable) or (unreached and not route.is_relay)
                 needs_relay |= route is self._holding and isinstance(error, Unreachable)
                 reasons = [_reason_to_report(reasons[0], error.bare())]
                 continue

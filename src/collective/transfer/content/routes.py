@@ -60,11 +60,11 @@ class TicketedConnection:
 
 
 class NodeRoute:
-    """Data connections to one node, or to a coordinator that `stands_in` for nodes that cannot be reached."""
+    """Data connections to one node, or to a coordinator that relays for unreachable nodes (`is_relay`)."""
 
     def __init__(self, node: control_pb2.NodeLocation, connections: ConnectionPool) -> None:
         self.node = node
-        self.stands_in = node.address.startswith(COORDINATOR)
+        self.is_relay = node.address.startswith(COORDINATOR)
         self._connections = connections
         self._shown: dict[DataConnection, TicketedConnection] = {}
 
@@ -73,7 +73,7 @@ class NodeRoute:
 
         Raises: Unreachable, NotFound (the chunk is not there), Refused (the ticket has ended).
         """
-        get = self._connections.get if self.stands_in else self._connections.get_for_reads
+        get = self._connections.get if self.is_relay else self._connections.get_for_reads
         for left in reversed(range(PATHS_TRIED)):
             try:
                 connection = await get(self.node, wanted.turn)
@@ -138,7 +138,7 @@ class StreamRoute:
 
     ask: Callable[[control_pb2.ReadSegmentsRequest, memoryview], Awaitable[tuple[int, int]]]
     opened: control_pb2.OpenVersionReply
-    stands_in: ClassVar[bool] = True
+    is_relay: ClassVar[bool] = True
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
         """As `NodeRoute.read`."""

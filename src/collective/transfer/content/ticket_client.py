@@ -18,7 +18,7 @@ from collective.core.sizes import MIB
 from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS, PING, PeerMethod
 from collective.net.data.connection import DataConnection
 from collective.net.decoding import decoded
-from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead, tickets_in
+from collective.transfer.content.ticket_prefetch import ManyOpened, PrefetchedTicket, TicketPrefetcher, tickets_in
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, lane_pb2
 
@@ -48,7 +48,7 @@ class RpcTicketProvider:
         self._with_beginnings = with_beginnings
         self._known_nodes: dict[str, tuple[float, list[control_pb2.NodeLocation], list[control_pb2.NodeLocation]]] = {}
         self._unreached: dict[str, tuple[float, float, Unreachable]] = {}  # by member: first and last failure, why
-        self.ahead = TicketsAhead(self._open_many)
+        self.ahead = TicketPrefetcher(self._open_many)
         self._memory = BufferPool(2 * MOST_ANSWER_BYTES)
 
     async def open(
@@ -102,7 +102,7 @@ class RpcTicketProvider:
         self._ping_seconds[domain] = asyncio.get_running_loop().time() - began
         return reply
 
-    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
+    def take_prefetched(self, version_id: bytes) -> PrefetchedTicket | None:
         """The ticket of this version that was fetched ahead, if one was; once."""
         return self.ahead.take(version_id)
 

@@ -25,7 +25,7 @@ from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
 from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded, may_be_garbage
-from collective.catalog.retention.popular import forget_longest_unread, lacking_room
+from collective.catalog.retention.popular import forget_longest_unread, missing_space_bytes
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
 from collective.catalog.retention.surplus_copies import Version, give_up
@@ -36,7 +36,7 @@ from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.free_space import nodes_room
+from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.time_slices import by_count, in_slices
 
 NOTE_SECONDS = 600.0  # running time is written down so often: a crash forgets no more
@@ -132,7 +132,7 @@ class Deletion:
         if self._awaited and self._awaited & self.in_step():
             self._next_at = min(self._next_at, max(now + SETTLE_SECONDS, self._last_at + LEAST_SECONDS))
 
-    def need_room(self) -> None:
+    def request_space(self) -> None:
         """A write did not fit: count as full for an hour, and start a round."""
         if self.catalog.clock.monotonic() >= self._full_until:
             self._full_until = self.catalog.clock.monotonic() + LEAST_SECONDS
@@ -224,7 +224,7 @@ class Deletion:
             await self._note_long_uploads()
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
             await in_slices(self.catalog.write, release_purged(self.catalog.writer, self.in_step()))
-            lacking_bytes = lacking_room(*nodes_room(self.nodes.all())) if self.is_full() else 0
+            lacking_bytes = missing_space_bytes(*space_on_nodes(self.nodes.all())) if self.is_full() else 0
             unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
@@ -290,5 +290,5 @@ class Deletion:
         """Whether a node of this home is nearly full, or something did not fit: what was released goes at once."""
         if self.catalog.clock.monotonic() < self._full_until:
             return True
-        known = [node.room for node in self.nodes.all() if node.room is not None]
+        known = [node.writable_status for node in self.nodes.all() if node.writable_status is not None]
         return any(status.free_bytes * NEARLY_FULL < status.capacity_bytes for status in known)

@@ -169,9 +169,10 @@ class NodeDirectory:
             raise self._full(needed_bytes, free)
         return self._nodes[ranked[0]]
 
-    def has_room(self, node: NodeRecord, needed_bytes: int) -> bool:
+    def has_space(self, node: NodeRecord, needed_bytes: int) -> bool:
         """Whether a node takes so much more, by its last status."""
-        return node.room is not None and node.room.free_bytes >= needed_bytes + self.promised_bytes()
+        status = node.writable_status
+        return status is not None and status.free_bytes >= needed_bytes + self.promised_bytes()
 
     async def all_for_writing(self, key: bytes, needed_bytes: int, strategy: int = 0) -> list[NodeRecord]:
         """Our nodes that answer, the best first, for a content whose chunks may lie on several of them.
@@ -180,19 +181,19 @@ class NodeDirectory:
         (none, or none answers), Full (together they lack the space).
         """
         candidates = await self._candidates()
-        statuses = (self._nodes[candidate.name].room for candidate in candidates)
+        statuses = (self._nodes[candidate.name].writable_status for candidate in candidates)
         free = free_together(filter(None, statuses)) - self.promised_bytes()
         if needed_bytes and needed_bytes > free:
             raise self._full(needed_bytes, free)
         fitting = rank_nodes(key, needed_bytes, strategy, candidates)
         return [self._nodes[name] for name in dict.fromkeys([*fitting, *rank_nodes(key, 0, strategy, candidates)])]
 
-    def room_if_full(self) -> float:
+    def free_bytes_if_full(self) -> float:
         """The size of the largest version that this home can still store, in plain bytes. Infinity unless the last
         refused write still fits on no node; 0 when no node has been writable for `UNWRITABLE_SECONDS`."""
-        if not (rooms := [room.free_bytes for node in self.all() if (room := node.room)]):
+        if not (by_node := [status.free_bytes for node in self.all() if (status := node.writable_status)]):
             return 0 if self._refreshed - self._unwritable_since >= UNWRITABLE_SECONDS else math.inf
-        free = max(0, max(rooms) - self.promised_bytes())
+        free = max(0, max(by_node) - self.promised_bytes())
         return free - TAG_BYTES * segment_count(free) if free < self._refused_bytes else math.inf
 
     def _full(self, needed_bytes: int, free_bytes: int) -> Full:
@@ -237,7 +238,7 @@ class NodeDirectory:
             raise Unreachable(
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
-        is_writable = any(node.room for node in self.all())
+        is_writable = any(node.writable_status for node in self.all())
         is_unknown = any(node.status is None and not (is_writable and node.is_reported_silent) for node in self.all())
         if is_unknown or self.status_age_seconds > STATUS_SECONDS:
             # shared by all callers
@@ -250,7 +251,7 @@ class NodeDirectory:
                 name=name,
                 free_bytes=node.status.free_bytes if node.status else 0,
                 labels=node.labels,
-                alive=node.room is not None,
+                alive=node.writable_status is not None,
             )
             for name, node in usable.items()
         ]
@@ -382,12 +383,12 @@ class NodeDirectory:
         asked = asyncio.get_running_loop().time()
         await asyncio.gather(*map(self._refresh_or_probe, self.all()))  # a hung node delays no other's status
         self._refreshed = asked
-        is_writable = any(node.room for node in self.all())
+        is_writable = any(node.writable_status for node in self.all())
         self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)
 
     async def _refresh_or_probe(self, node: NodeRecord) -> None:
         """While other nodes answer, a silent one is asked in the background."""
-        if not node.is_reported_silent or not any(other.room for other in self.all()):
+        if not node.is_reported_silent or not any(other.writable_status for other in self.all()):
             await self._refresh_one(node)
         elif node.probe is None or node.probe.done():
             node.probe = asyncio.create_task(self._refresh_one(node))

@@ -36,9 +36,9 @@ class JournalDisk:
     size_bytes: int
 
 
-def nodes_room(nodes: Iterable[NodeRecord]) -> tuple[int, int]:
+def space_on_nodes(nodes: Iterable[NodeRecord]) -> tuple[int, int]:
     """(free bytes, all bytes) of the nodes that can be written to, as they tell them."""
-    known = [node.room for node in nodes if node.room is not None]
+    known = [node.writable_status for node in nodes if node.writable_status is not None]
     free = free_together(known)
     return free, free + sum(status.capacity_bytes - status.free_bytes for status in known)
 
@@ -47,7 +47,7 @@ def space_of(nodes: Iterable[NodeRecord], journals: JournalDisk, age_seconds: fl
     """Nodes that do not answer, are read-only or are being emptied have no free space."""
     known, reserve = [], 0
     for node in nodes:
-        if (status := copy(node.room)) is None:
+        if (status := copy(node.writable_status)) is None:
             continue
         if status.file_system and status.file_system == journals.file_system and not status.lacks_inodes:
             reserve = max(reserve, status.reserve_bytes)

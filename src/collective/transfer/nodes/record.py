@@ -48,7 +48,7 @@ class NodeRecord:
     trouble: tuple[str, str] = ("", "")  # why it cannot store chunks, if known, and the remedy
 
     @property
-    def room(self) -> lane_pb2.NodeStatusReply | None:
+    def writable_status(self) -> lane_pb2.NodeStatusReply | None:
         """Its status while its disk can be written to: a read-only one is not full, and no safe place for a chunk."""
         return None if self.status is None or self.status.is_read_only else self.status
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from typing_extensions import Buffer
 
-from collective.chunks import DiskReader, room_for
+from collective.chunks import DiskReader, read_buffer_bytes
 from collective.chunks.encryption import run_bytes
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
@@ -88,7 +88,7 @@ class RelayService:
         request = lane_pb2.ReadRequest.FromString(head)
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
         # before the gate: a connection that takes nothing holds up itself alone
-        buffer = await caller.memory(room_for(_answer_bytes(request, size)))
+        buffer = await caller.memory(read_buffer_bytes(_answer_bytes(request, size)))
         node_of: dict[int, NodeRecord] = caller.state.setdefault("nodes", BoundedMap(HANDLES_PER_CONNECTION))
         handle, nodes, member = request.handle, self.nodes.all(), caller.peer.member_domain
         node = nodes[0] if len(nodes) == 1 else node_of.get(handle)

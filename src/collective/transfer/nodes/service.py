@@ -17,7 +17,7 @@ from functools import partial
 from google.protobuf.message import DecodeError, Message
 from typing_extensions import Buffer
 
-from collective.chunks import ChunkStore, chunk_id, hash_segments, room_for
+from collective.chunks import ChunkStore, chunk_id, hash_segments, read_buffer_bytes
 from collective.chunks.encryption import run_bytes
 from collective.chunks.store import were_there
 from collective.core.address import parse_address
@@ -108,16 +108,16 @@ class NodeService:
     # ------------------------------------------------------------ bytes
 
     def read_at_once(
-        self, caller: DataCaller, head: bytes, body: memoryview, room: memoryview
+        self, caller: DataCaller, head: bytes, body: memoryview, out: memoryview
     ) -> ShortReply | Callable[[], ShortReply] | None:
         """Answer a read of a few segments without a task; the hash list comes first when it is asked for."""
         request = lane_pb2.ReadRequest.FromString(head)
         if not request.handle or not self._is_short(request):
             return None
-        return self._read_short(caller, request, room, lambda reply: reply)
+        return self._read_short(caller, request, out, lambda reply: reply)
 
     def open_read_at_once(
-        self, caller: DataCaller, head: bytes, body: memoryview, room: memoryview
+        self, caller: DataCaller, head: bytes, body: memoryview, out: memoryview
     ) -> ShortReply | Callable[[], ShortReply] | None:
         """As `open_read`, if it asks for a few segments."""
         request = lane_pb2.OpenReadRequest.FromString(head)
@@ -125,7 +125,7 @@ class NodeService:
             return None
         handle = self.shown.open(caller, request, body)
         return self._read_short(
-            caller, request.read, room, lambda reply: lane_pb2.OpenReadReply(handle=handle, read=reply)
+            caller, request.read, out, lambda reply: lane_pb2.OpenReadReply(handle=handle, read=reply)
         )
 
     def _is_short(self, request: lane_pb2.ReadRequest) -> bool:
@@ -135,11 +135,11 @@ class NodeService:
         self,
         caller: DataCaller,
         request: lane_pb2.ReadRequest,
-        room: memoryview,
+        out: memoryview,
         wrap: Callable[[lane_pb2.ReadReply], Message],
     ) -> ShortReply | Callable[[], ShortReply]:
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
-        run = request.chunk_id, size, request.first_segment, request.segment_count, room
+        run = request.chunk_id, size, request.first_segment, request.segment_count, out
 
         def reply(hash_bytes: int, body_bytes: int) -> ShortReply:
             found = lane_pb2.ReadReply(hash_bytes=hash_bytes, sealed_size_bytes=size)
@@ -158,7 +158,7 @@ class NodeService:
         length = run_bytes(size, request.first_segment, request.segment_count)
         if request.check:
             await asyncio.to_thread(self.store.check, request.chunk_id)
-        memory = await caller.memory(room_for(length))
+        memory = await caller.memory(read_buffer_bytes(length))
         # the hop to a thread costs a tenth of a read: only what must wait for the disk takes it
         run = request.chunk_id, request.first_segment, request.segment_count, memory
         hashes = self.store.read_cached_hashes(request.chunk_id) if request.with_hashes else b""
@@ -351,7 +351,7 @@ class NodeService:
         """The encrypted bytes of chunks, one after the other."""
         read = []
         for id_, size in chunks:
-            memory = memoryview(fresh_buffer(room_for(size)))
+            memory = memoryview(fresh_buffer(read_buffer_bytes(size)))
             try:
                 read.append(self.store.read_segments(id_, 0, -(-size // ENCRYPTED_SEGMENT_BYTES), memory))
             except Unreachable as error:  # of the object store: the caller would think that the recipient is away

@@ -23,7 +23,7 @@ from collective.core.rare_events import RareEvents
 from collective.core.sizes import MIB, by_size
 from collective.core.tasks import end_all
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.free_space import nodes_room
+from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.replicas.chunk_repair import ChunkRepair, fetch_and_hold
 from collective.transfer.time_slices import by_count
 
@@ -166,6 +166,6 @@ class PopularCopies:
             return  # nothing can be stated now
         for file in await asyncio.to_thread(popular.popular_files, writer):
             is_missing = not (file.is_here or file.is_placed)
-            if is_missing and popular.has_room(file.size_bytes, *nodes_room(self.nodes.all())):
+            if is_missing and popular.has_space(file.size_bytes, *space_on_nodes(self.nodes.all())):
                 await self.kept.fetch(file.store.feed_id, [(file.version_id, file.size_bytes)])
                 await self.nodes.refresh()

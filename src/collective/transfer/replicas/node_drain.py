@@ -169,7 +169,9 @@ class NodeDrain:
         """Returns the sizes of the chunks that are left on the node, and those of the others that stay in use."""
         async with self._deleting:  # two draining nodes must not each rely on the other's copy
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
-            staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
+            staying = [
+                one for one in others if one.writable_status and one in known and str(one.address) not in draining
+            ]
             here = await self.nodes.client.present_on(node, b"", chunks)
             left = {id_: size for id_, size in chunks if id_ in here}
             for other in staying:

@@ -37,7 +37,9 @@ class NodeTiers:
 
     async def tick(self) -> None:
         """A round: copies are made in one, and the chunks deleted in the next. Raises: Full, Unreachable."""
-        usable = [node for node in self.nodes.all() if node.room and str(node.address) not in self.nodes.draining]
+        usable = [
+            node for node in self.nodes.all() if node.writable_status and str(node.address) not in self.nodes.draining
+        ]
         slow = [node for node in usable if not is_fast(node.labels)]
         for node in usable if slow else ():
             if node in slow or node.status is None:

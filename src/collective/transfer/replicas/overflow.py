@@ -22,8 +22,8 @@ from collective.catalog.retention.surplus_copies import Version, holds
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.nodes.free_space import nodes_room
-from collective.transfer.replicas.placement import members_without_room
+from collective.transfer.nodes.free_space import space_on_nodes
+from collective.transfer.replicas.placement import full_members
 from collective.wire import feed_pb2
 
 FREE_PART = 10  # a tenth of the nodes' capacity is kept free
@@ -64,7 +64,7 @@ class Overflow:
             if len(self._opened) < MOST_OPENED:
                 self._opened[version_id] = now
 
-    def need_room(self, needed_bytes: int) -> None:
+    def request_space(self, needed_bytes: int) -> None:
         """A write of this size did not fit: free that much soon."""
         now = self.catalog.clock.monotonic()
         most = max(needed_bytes, self._wanted[0] if now < self._wanted[1] else 0)
@@ -92,7 +92,7 @@ class Overflow:
             self._soonest = now + PAUSE_FACTOR * (self.catalog.clock.monotonic() - began)
 
     def _lacking_bytes(self, now: float) -> int:
-        free, total = nodes_room(self.nodes.all())
+        free, total = space_on_nodes(self.nodes.all())
         reserve = total // FREE_PART
         if now >= self._wanted[1] or free >= self._wanted[0]:
             self._wanted = 0, 0.0
@@ -138,7 +138,7 @@ class Overflow:
         if len(self._others(self.in_step())) < store.replicas:  # else `choose` would reserve space in vain
             self.stuck[store_id] = store.replicas
             return
-        full = members_without_room(self.catalog.reader)
+        full = full_members(self.catalog.reader)
         for version_id, size_bytes in versions:
             standing = self.catalog.reader.placed_members(store_id, version_id)
             author = next(iter(self.catalog.reader.layout(store_id, version_id).members), self.catalog.own_domain)
@@ -172,7 +172,7 @@ class Overflow:
 
     async def _evict_shown(self, stores: Set[bytes]) -> None:
         """Give up this home's copy of each leaving version that enough other homes hold and pass an audit for."""
-        gone, now, full = 0, self.catalog.clock.monotonic(), members_without_room(self.catalog.reader)
+        gone, now, full = 0, self.catalog.clock.monotonic(), full_members(self.catalog.reader)
         self._awaited = {version_id: until for version_id, until in self._awaited.items() if version_id in self.leaving}
         for version_id, (store_id, size_bytes) in list(self.leaving.items()):
             version = store_id, version_id

@@ -28,7 +28,7 @@ class MemberChooser:
     or have failed an audit come last: the file would have one copy until they recover.
 
     A changed file stays on the same members, so that only the changed chunks are sent. If too few members certainly
-    have space, those that may have it are chosen too, unless `surely_room` is set.
+    have space, those that may have it are chosen too, unless `needs_certain_space` is set.
 
     A version that another member wrote is also assigned to the owner, whatever the ranking: the writer pushes to the
     owner, and the owner to the rest. An owner without storage forwards it from the writer instead
@@ -40,7 +40,7 @@ class MemberChooser:
     own_domain: str
     present: Set[str] = frozenset()
     often_away: Callable[[], Set[str]] = frozenset
-    surely_room: bool = False
+    needs_certain_space: bool = False
     _known: dict[str, CandidateMember] = field(default_factory=dict)  # at `_known_at`, less what was placed since
     _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, at most
     _known_at: int = -1  # the catalogue's change counter
@@ -99,7 +99,7 @@ class MemberChooser:
         chosen = dict.fromkeys([wanted.writer, *staying, *place_members(wanted)])
         for among in (wanted.members, allowed):
             if len(chosen) < wanted.copies:
-                members = among if self.surely_room else [self._optimistic(one) for one in among]
+                members = among if self.needs_certain_space else [self._optimistic(one) for one in among]
                 chosen |= dict.fromkeys(place_members(replace(wanted, members=members)))
         return tuple(chosen)[: max(1, wanted.copies)]
 
@@ -108,7 +108,7 @@ class MemberChooser:
         return replace(member, free_bytes=max(member.free_bytes, self._offered[member.domain]))
 
 
-def members_without_room(reader: Reader) -> frozenset[str]:
+def full_members(reader: Reader) -> frozenset[str]:
     """Other members that offer nothing to others, at all or as long as their disks are missing or full."""
     return frozenset(
         member.domain

@@ -16,7 +16,7 @@ from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.retention.surplus_copies import Version, members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.backoff import Backoff
-from collective.transfer.replicas.placement import members_without_room
+from collective.transfer.replicas.placement import full_members
 from collective.wire import feed_pb2
 
 PLACED_AT_ONCE = 256  # in one entry and one turn of the writer thread
@@ -65,7 +65,7 @@ class Rebalancer:
     leaving: Container[bytes] = ()  # versions that are on one member more until they left this home
     silent: Set[str] = frozenset()  # members that gossip counts as dead now
     refusing: Callable[[], Set[str]] = frozenset  # members that take no copies, whatever their records say
-    own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions cannot come here now
+    own_free_bytes: Callable[[], float] = lambda: math.inf  # larger versions cannot come here now
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _on_target: dict[bytes, object] = field(default_factory=dict)  # by DataStore: the inputs of an empty search
@@ -81,8 +81,8 @@ class Rebalancer:
 
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
-        gone, self._full = frozenset(self.gone()), members_without_room(self.catalog.reader)
-        if self.own_room_bytes() < math.inf:
+        gone, self._full = frozenset(self.gone()), full_members(self.catalog.reader)
+        if self.own_free_bytes() < math.inf:
             self._full |= {self.catalog.own_domain}
         self._stalled = frozenset(self.silent | self.refusing())
         defined = self.catalog.reader.counters().joined, gone, self._full, self._stalled
@@ -139,7 +139,7 @@ class Rebalancer:
     def _blocked(self, version: Version, size_bytes: int, placed: Sequence[str]) -> set[str]:
         """Those of the `placed` members that lack a version and cannot take it now."""
         blocked = {*placed} & (self._full | self._stalled)
-        if size_bytes <= self.own_room_bytes():
+        if size_bytes <= self.own_free_bytes():
             blocked.discard(self.catalog.own_domain)
         return blocked and blocked - {*self.catalog.reader.holders(*version)}
 

@@ -171,10 +171,10 @@ class ReplicaReceiver:
             nodes = await self.nodes.all_for_writing(version_id, needed_bytes)
             # a spread copy is lost with any of its disks
             nodes.sort(key=lambda one: (one not in begun, -sum(holder is one for holder in there.values())))
-            if needed_bytes >= layout.size_bytes and self.nodes.has_room(nodes[0], needed_bytes):
+            if needed_bytes >= layout.size_bytes and self.nodes.has_space(nodes[0], needed_bytes):
                 del nodes[1:]  # the sender would connect to each, and find nothing
         else:
-            nodes = [one for one in begun or there.values() if self.nodes.has_room(one, needed_bytes)][:1]
+            nodes = [one for one in begun or there.values() if self.nodes.has_space(one, needed_bytes)][:1]
             nodes = nodes or [await self.nodes.for_writing(version_id, size_bytes)]
         if nodes[0] not in begun:
             await self.catalog.change(note_begun, version_id, nodes[0].location().address)

@@ -113,7 +113,7 @@ class _Worker:
     under_way: set[int] = field(default_factory=set)  # numbers of the copies in its present rounds
     cursors: dict[bytes, int] = field(default_factory=dict)  # by DataStore
     begun_at: float = 0.0
-    own_room_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
+    own_free_bytes: float = math.inf  # as `ReplicaSender` has it, for the threads that read the list
     logged_at: float = 0.0
     bytes_per_second: float = FIRST_BYTES_PER_SECOND  # of its last push
     relays_until: dict[str, float] = field(default_factory=dict)  # by own node
@@ -180,7 +180,7 @@ class ReplicaSender:
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now
     awaited: asyncio.Event = field(default_factory=asyncio.Event)  # set while a program waits for a second copy
-    own_room_bytes: Callable[[], float] = lambda: math.inf  # larger versions are forwarded, not waited for
+    own_free_bytes: Callable[[], float] = lambda: math.inf  # larger versions are forwarded, not waited for
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by (member, small, backups)
@@ -233,9 +233,9 @@ class ReplicaSender:
         """Send what a worker's lists have beyond its cursors, the deferred copies last."""
         member = worker.member
         try:
-            if (room_bytes := self.own_room_bytes()) < worker.own_room_bytes / 2:
+            if (free_bytes := self.own_free_bytes()) < worker.own_free_bytes / 2:
                 worker.cursors = {}  # what was passed over until it arrives here is to be forwarded instead
-            worker.own_room_bytes = room_bytes
+            worker.own_free_bytes = free_bytes
             worker.restart_if_due(self.catalog.clock.monotonic())
             if not worker.cursors:
                 worker.deferred.clear()
@@ -364,7 +364,7 @@ class ReplicaSender:
 
     def _next_deferred(self, worker: _Worker) -> list[MissingCopy]:
         while numbers := [worker.deferred.popleft() for _ in range(min(worker.per_round, len(worker.deferred)))]:
-            if found := missing_copies_numbered(self.catalog.writer, worker.member, numbers, worker.own_room_bytes):
+            if found := missing_copies_numbered(self.catalog.writer, worker.member, numbers, worker.own_free_bytes):
                 taken = _one_round(found)
                 worker.deferred.extendleft(missing.number for missing in reversed(found[len(taken) :]))
                 return sorted(taken, key=lambda missing: missing.store_id)
@@ -386,7 +386,7 @@ class ReplicaSender:
         if worker.retries >= RETRIES_IN_A_ROW and (found := self._take_from_lists(worker)):
             return found
         while due := worker.take_due(self.catalog.clock.monotonic()):
-            found = missing_copies_numbered(self.catalog.writer, worker.member, [*due], worker.own_room_bytes)
+            found = missing_copies_numbered(self.catalog.writer, worker.member, [*due], worker.own_free_bytes)
             for number in set(due) - {missing.number for missing in found}:
                 worker.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
                 worker.too_large.pop(number, None)
@@ -413,7 +413,7 @@ class ReplicaSender:
         for store_id, least, greatest in worker.lists():
             while len(upcoming) < worker.per_round:
                 after = worker.cursors.get(store_id, 0)
-                found, end = listed(store_id, after, worker.per_round, least, greatest, worker.own_room_bytes)
+                found, end = listed(store_id, after, worker.per_round, least, greatest, worker.own_free_bytes)
                 new = [missing for missing in found if missing.number not in worker.pauses]
                 worker.cursors[store_id] = new[0].number - 1 if new else end
                 upcoming += new
@@ -562,7 +562,7 @@ class ReplicaSender:
             return await self.nodes.holding(store_id, chunks)
         except Unreachable:
             answering = [node for node in self.nodes.all() if node.status is not None]
-            if not answering and self.own_room_bytes():  # else what others hold is forwarded meanwhile
+            if not answering and self.own_free_bytes():  # else what others hold is forwarded meanwhile
                 raise
         return {id_: node for node in answering for id_ in await self.nodes.client.present_on(node, store_id, chunks)}
 

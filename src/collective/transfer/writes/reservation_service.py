@@ -99,7 +99,7 @@ def reservation_handlers(service: ReservationService) -> Mapping[int, DataHandle
         request = submit_pb2.ReserveNameRequest.FromString(bytes(body))
         return service.reserve(caller.peer.member_domain, request).SerializeToString()
 
-    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply:
+    def at_once(caller: DataCaller, head: bytes, body: memoryview, out: memoryview) -> ShortReply:
         return reserve(caller, body), 0
 
     async def otherwise(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[bytes]]:

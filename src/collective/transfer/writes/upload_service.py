@@ -29,7 +29,7 @@ from collective.wire import control_pb2, feed_pb2
 LEVEL_LOCAL, LEVEL_TWO = "local", "two"
 MOUNT_SECONDS = 8.0  # a mount's upload waits so long for the nodes; its call to this coordinator times out at 10
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
-ROOM_SECONDS = 4.0  # for a full host to free space by deletion; it gets four offers meanwhile
+FULL_HOST_SECONDS = 4.0  # for a full host to free space by deletion; it gets four offers meanwhile
 
 
 @dataclass
@@ -113,7 +113,7 @@ class UploadService:
             waited_seconds = self.catalog.clock.monotonic() - began
             left = request.timeout_milliseconds / 1000 - waited_seconds
             reason = "" if level == request.level else "no second member has said yet that it holds it"
-            full = self.full_for(request.version_id) if reason and waited_seconds >= ROOM_SECONDS else frozenset()
+            full = self.full_for(request.version_id) if reason and waited_seconds >= FULL_HOST_SECONDS else frozenset()
             if reason and request.unless_away and not self._expected(request, full) - self.away - unreadable:
                 left, reason = 0.0, "no other home that is to hold it answers and has room"
             if full:

@@ -45,7 +45,7 @@ def tickets_in(
             yield version_id, ticket, encrypted
 
 
-class TicketAhead(NamedTuple):
+class PrefetchedTicket(NamedTuple):
     """A ticket of this member with a version's first encrypted segments. It ends at `until` (of the event loop)."""
 
     issuer: str
@@ -54,12 +54,12 @@ class TicketAhead(NamedTuple):
     encrypted: bytes
 
 
-class TicketsAhead:
+class TicketPrefetcher:
     """The prefetched tickets of one process. Close it before the connections that `ask` uses."""
 
     def __init__(self, ask: AskVersions) -> None:
         self._ask = ask
-        self._tickets: OrderedDict[bytes, TicketAhead] = OrderedDict()  # by version
+        self._tickets: OrderedDict[bytes, PrefetchedTicket] = OrderedDict()  # by version
         self._kept_bytes = 0
         self._coming: dict[bytes, asyncio.Task[None]] = {}  # by version
         self._unopened = BoundedMap[bytes, str](2 * MOST_KEPT)  # version -> the member that was asked
@@ -93,7 +93,7 @@ class TicketsAhead:
         if (coming := self._coming.get(version_id)) is not None:
             await asyncio.wait([coming], timeout=AWAITED_SECONDS)
 
-    def take(self, version_id: bytes, issuer: str = "") -> TicketAhead | None:
+    def take(self, version_id: bytes, issuer: str = "") -> PrefetchedTicket | None:
         """Remove and return the version's ticket, if it has not expired and, with `issuer`, is from that member."""
         kept = self._tickets.get(version_id)
         if kept is None or issuer not in ("", kept.issuer):
@@ -113,7 +113,7 @@ class TicketsAhead:
         if version_id in (used := self._used.get((domain, store_id), [])):
             used.remove(version_id)
 
-    def _keep(self, version_id: bytes, kept: TicketAhead) -> None:
+    def _keep(self, version_id: bytes, kept: PrefetchedTicket) -> None:
         self._drop(version_id)
         self._tickets[version_id] = kept
         self._kept_bytes += len(kept.encrypted)
@@ -161,7 +161,7 @@ class TicketsAhead:
             return
         loop = asyncio.get_running_loop()
         for version_id, ticket, encrypted in tickets_in(answer, version_ids):
-            self._keep(version_id, TicketAhead(domain, loop.time() + KEPT_SECONDS, ticket, encrypted))
+            self._keep(version_id, PrefetchedTicket(domain, loop.time() + KEPT_SECONDS, ticket, encrypted))
         if self._forgetting is not None:
             self._forgetting.cancel()
         self._forgetting = loop.call_later(KEPT_SECONDS, self._forget)

@@ -67,7 +67,7 @@ def _oldest(files: Iterable[CachedFile], wanted_bytes: int) -> list[CachedFile]:
     return [file for _, _, file in sorted(heap, reverse=True)]
 
 
-class CacheRoom:
+class CacheSpace:
     """Keeps one folder within `limit_bytes`. `promised_bytes`: what storage nodes on the same disk may still fill. Its
     methods block."""
 

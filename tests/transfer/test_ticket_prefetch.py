@@ -20,9 +20,9 @@ from collective.daemon.audit_log import AuditLog, audited, read_audit
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import AHEAD_BYTES, VERSIONS_REPORTED, FederationService
-from collective.transfer.content import tickets_ahead
+from collective.transfer.content import ticket_prefetch
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.content.tickets_ahead import ManyOpened, TicketsAhead
+from collective.transfer.content.ticket_prefetch import ManyOpened, TicketPrefetcher
 from collective.wire import control_pb2, feed_pb2
 
 CHUNKS_OF_A_FILM = [ChunkReference(b"c" * 32, CHUNK_SIZE_BYTES)] * 512
@@ -49,20 +49,20 @@ class Coordinator:
         return reply, [b"first bytes of " + id_ for id_ in request.version_ids]
 
 
-async def settled(ahead: TicketsAhead) -> None:
+async def settled(ahead: TicketPrefetcher) -> None:
     while len(ahead._tasks):
         await ahead._tasks.ended()
 
 
-def opens(ahead: TicketsAhead, *versions: bytes) -> None:
+def opens(ahead: TicketPrefetcher, *versions: bytes) -> None:
     for version in versions:
         ahead.note_opened(STORE, version)
 
 
 async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tickets_ahead, "REPORT_SECONDS", 0.01)
+    monkeypatch.setattr(ticket_prefetch, "REPORT_SECONDS", 0.01)
     coordinator = Coordinator(b"1", b"2", b"3")
-    ahead = TicketsAhead(coordinator.ask)
+    ahead = TicketPrefetcher(coordinator.ask)
     ahead.fetch(ALICE, STORE, [b"1", b"2", b"gone"])
     await settled(ahead)
     ahead.fetch(ALICE, STORE, [b"1", b"3"])
@@ -89,7 +89,7 @@ async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyP
 
 async def test_a_ticket_that_a_command_uses_is_reported() -> None:
     coordinator, provider = Coordinator(b"1", b"2"), RpcTicketProvider(None)
-    provider.ahead = TicketsAhead(coordinator.ask)
+    provider.ahead = TicketPrefetcher(coordinator.ask)
     provider.ahead.fetch(ALICE, STORE, [b"1", b"2"])
     assert (await provider.open(ALICE, STORE, b"1", with_content=True)).signed_ticket == b"for 1"
     await provider.ahead.close()
@@ -99,7 +99,7 @@ async def test_a_ticket_that_a_command_uses_is_reported() -> None:
 async def test_a_home_that_is_away() -> None:
     """It gives no tickets, and hears of those that were used when it is back."""
     coordinator = Coordinator(b"1", b"2")
-    ahead = TicketsAhead(coordinator.ask)
+    ahead = TicketPrefetcher(coordinator.ask)
     ahead.fetch(ALICE, STORE, [b"1"])
     await settled(ahead)
     assert ahead.take(b"1", ALICE) is not None
@@ -230,7 +230,7 @@ async def test_a_file_that_is_not_here_is_neither_opened_nor_prepared(tmp_path: 
 async def test_a_report_after_a_long_outage_is_no_longer_than_coordinators_accept() -> None:
     """One that is refused is kept, and would be refused again with each file that is opened."""
     coordinator = Coordinator()
-    ahead, versions = TicketsAhead(coordinator.ask), [b"%d" % number for number in range(VERSIONS_REPORTED + 1)]
+    ahead, versions = TicketPrefetcher(coordinator.ask), [b"%d" % number for number in range(VERSIONS_REPORTED + 1)]
     ahead.expect(ALICE, versions)
     opens(ahead, *versions[:-1])
     coordinator.error = Unreachable("it is away")
