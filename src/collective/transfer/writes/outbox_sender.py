@@ -181,9 +181,7 @@ class OutboxSender:
 
     async def _note_done(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """Show the changes that the owner committed at once, without waiting for gossip to bring their entry."""
-        reader = self.catalog.reader
-        # the entry of a feed that this home does not follow never arrives
-        if store.feed_id in reader.heads() and not reader.has_entry(store.feed_id, position):
+        if not self._has(store, position):
             changes, outcomes = zip(*done, strict=True)
             await self.catalog.change(
                 outbox.enqueue_committed, store.feed_id, changes, outcomes, now=self.catalog.clock.wall()
@@ -213,6 +211,11 @@ class OutboxSender:
                         break
                     await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
         raise self._away(store)
+
+    def _has(self, store: DataStore, position: feed_pb2.Position) -> bool:
+        """Whether this home's database has the entry, or never will because it does not follow that feed."""
+        reader = self.catalog.reader
+        return store.feed_id not in reader.heads() or reader.has_entry(store.feed_id, position)
 
     # ------------------------------------------------------------ sending
 
