@@ -1732,7 +1732,7 @@ async def test_opening_a_file_plans_a_prefetch_unless_it_was_just_written(home: 
     async def plans(mount: Mount) -> bool:
         ino, loop = mount.files.lookup(top(mount), b"photo").ino, asyncio.get_running_loop()
         mount.writing.files.invalidate_pages(ino)
-        with patch.object(loop, "call_later", wraps=loop.call_later) as later:
+        with patch.object(loop, "call_soon", wraps=loop.call_soon) as later:
             mount.files.release((await mount.files.open(ino, os.O_RDONLY)).handle)
         return any(mount.writing.files.prefetcher.opened in call.args for call in later.call_args_list)
 

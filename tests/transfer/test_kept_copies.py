@@ -93,7 +93,7 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
 
     class Nodes:
         def all(self) -> list[Any]:
-            return [SimpleNamespace(room=status)]
+            return [SimpleNamespace(writable_status=status)]
 
         async def refresh(self) -> None: ...
 

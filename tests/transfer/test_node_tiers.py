@@ -35,7 +35,7 @@ class Nodes:
 
     def node(self, address: str, capacity_bytes: int, labels: dict[str, str]) -> Any:
         status = SimpleNamespace(capacity_bytes=capacity_bytes, free_bytes=0 if labels["type"] == "ssd" else 900 * SIZE)
-        return SimpleNamespace(address=address, labels=labels, status=status, room=status)
+        return SimpleNamespace(address=address, labels=labels, status=status, writable_status=status)
 
     def all(self) -> list[Any]:
         return [self.fast, self.large]
