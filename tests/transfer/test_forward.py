@@ -6,18 +6,20 @@ import asyncio
 import errno
 import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from support.writing import FOLDER, REFUSAL, SYSTEM, World, WritingMember
 
-from collective.catalog import DataStore, datastores
+from collective.catalog import DataStore, Reader, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.outbox import keep_refused
 from collective.catalog.database.connection import database_error
 from collective.catalog.rights import revoke
+from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.observe import SILENT
@@ -272,7 +274,7 @@ async def test_a_mount_shows_an_exact_change_before_the_database_does(
     members.flows = False
     reader, folder = bob.catalog.reader, await bob.make(media.feed_id, b"new", mode=FOLDER)
     overlay = Overlay(reader.tree)
-    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader, SYSTEM.monotonic)
     assert words(await bob.submit.submit(media.feed_id, [folder], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert bob.names(b"/media") == []
     committed.show(reader.store(media.feed_id), folder.operation)
@@ -282,6 +284,37 @@ async def test_a_mount_shows_an_exact_change_before_the_database_does(
         await asyncio.sleep(0)
     committed.refresh()
     assert (len(overlay), journal.unsettled_count, bob.names(b"/media")) == (0, 0, [b"new"])
+
+
+@pytest.mark.parametrize("flags", [0, RENAME_EXCHANGE])
+async def test_a_move_that_reaches_the_database_while_a_mount_shows_it_is_applied_once(
+    members: World, media: DataStore, bob: WritingMember, journal: Journal, flags: int
+) -> None:
+    """The mount still shows the old name from memory, and would find the folder under the new one already."""
+    moved, other = [await bob.make(media.feed_id, name, mode=FOLDER) for name in (b"a", b"b")]
+    a, b = moved.operation.create.inode, other.operation.create.inode
+    target, replaced, expected = (b"b", b, {b"a": b, b"b": a}) if flags else (b"c", 0, {b"b": b, b"c": a})
+    rename = feed_pb2.Rename(
+        inode=a, from_parent=1, from_name=b"a", to_parent=1, to_name=target, replaced_inode=replaced, flags=flags
+    )
+    move, hold = bob.change(rename=rename), journal.hold_committed
+
+    def hold_while_entries_arrive(*arguments: Any, **options: Any) -> int:
+        members.flow()
+        return hold(*arguments, **options)
+
+    assert words(await bob.submit.submit(media.feed_id, [other], compare_and_set=True)) == ["APPLIED"]
+    members.flows = False
+    with closing(Reader.open(bob.catalog.database.path, bob.catalog.own_domain)) as reader:
+        overlay, store = Overlay(reader.tree), reader.store(media.feed_id)
+        committed = CommittedChanges(overlay, journal, reader, SYSTEM.monotonic)
+        answer = await bob.submit.submit(media.feed_id, [moved, move], compare_and_set=True, shown=True)
+        assert words(answer) == ["APPLIED", "APPLIED"]
+        committed.show(store, moved.operation)
+        with patch.object(journal, "hold_committed", hold_while_entries_arrive):
+            committed.show(store, move.operation)
+        assert reader.has_change(move.operation.id)
+        assert {name: node.number for name, node in overlay.list(reader.tree.resolve(b"/media").ino)} == expected
 
 
 @pytest.fixture
@@ -323,7 +356,7 @@ async def test_a_mount_shows_what_its_program_made_in_place_of_what_is_gone(
     """Before the database shows either."""
     reader = bob.catalog.reader
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
-    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader, SYSTEM.monotonic)
     lock = await bob.make(media.feed_id, b"lock")
     assert words(await bob.submit.submit(media.feed_id, [lock], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert overlay.lookup(top, b"lock").number == outdated.inode
@@ -341,7 +374,7 @@ async def test_a_mount_shows_a_name_that_is_made_and_removed_again_and_again(
     members.flows = False
     reader = bob.catalog.reader
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
-    committed = CommittedChanges(overlay, journal, reader.has_change, SYSTEM.monotonic)
+    committed = CommittedChanges(overlay, journal, reader, SYSTEM.monotonic)
     first = await bob.make(media.feed_id, b"lock")
     assert words(await bob.submit.submit(media.feed_id, [first], compare_and_set=True, shown=True)) == ["APPLIED"]
     committed.show(reader.store(media.feed_id), first.operation)

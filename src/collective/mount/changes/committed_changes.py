@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from collective.catalog import Reader
 from collective.catalog.models import DataStore
 from collective.catalog.tree.overlay import Overlay
 from collective.mount.journal.journal import Journal
@@ -18,30 +19,28 @@ LONGEST_SECONDS = 60.0  # then the database decides: another member may have und
 
 
 class CommittedChanges:
-    """Shows such changes in `overlay`, under their seqs in `journal`. `has_change`: whether the database shows one."""
+    """Shows such changes in `overlay`, under their seqs in `journal`, until `library` has them."""
 
-    def __init__(
-        self,
-        overlay: Overlay,
-        journal: Journal,
-        has_change: Callable[[feed_pb2.OperationId], bool],
-        now: Callable[[], float],
-    ) -> None:
+    def __init__(self, overlay: Overlay, journal: Journal, library: Reader, now: Callable[[], float]) -> None:
         self._overlay = overlay
         self._journal = journal
-        self.has_change = has_change
+        self._database = library.database
+        self.has_change = library.has_change
         self._now = now
         self._shown: dict[int, tuple[feed_pb2.OperationId, float]] = {}  # by seq, each with its monotonic deadline
 
     def show(self, store: DataStore, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
         """Show a change from now on, unless the database does."""
-        if self.has_change(operation.id):
-            self.refresh()  # what is shown of earlier changes of that name would hide it
-            return
-        seq = self._journal.hold_committed(store.feed_id, operation, of_directory=of_directory)
-        self._journal.try_write_held()  # the change is committed, so the program must get no error
-        self._overlay.apply_promised(seq, store, operation, operation.time_nanoseconds)
+        # The coordinator may write the change at any moment. A rename that met its own result below an overridden old
+        # name would show the inode under both names.
+        with self._database.read_transaction():
+            if self.has_change(operation.id):
+                self.refresh()  # what is shown of earlier changes of that name would hide it
+                return
+            seq = self._journal.hold_committed(store.feed_id, operation, of_directory=of_directory)
+            self._overlay.apply_promised(seq, store, operation, operation.time_nanoseconds)
         self._shown[seq] = operation.id, self._now() + LONGEST_SECONDS
+        self._journal.try_write_held()  # the change is committed, so the program must get no error
 
     def refresh(self) -> None:
         """Call it after the database changed: drops the changes that it shows now, and those that have expired."""

@@ -114,7 +114,7 @@ class TreeView:
         self._leases = leases
         self.leased = LeasedNames(library, leases)
         self.overlay = Overlay(self.leased)
-        self.committed = CommittedChanges(self.overlay, journal, library.has_change, now)
+        self.committed = CommittedChanges(self.overlay, journal, library, now)
         self._dirty = dirty
         self._committer = committer
         self._stores: dict[bytes, DataStore] = {}
