@@ -710,6 +710,26 @@ async def test_a_change_whose_answer_is_lost_is_done_once(
     assert names_in(mount, top(mount)) == ([b"new"] if change == "rename" else [b"file", b"new"])
 
 
+async def test_a_change_without_an_answer_does_not_meet_its_own_entry(bob: tuple[Mount, BobsCommitter]) -> None:
+    """The entry reaches the database just after the mount has looked for it."""
+    mount, committer = bob
+    committed, writer = mount.writing.view.committed, committer.coordinator.catalog.writer
+    has_change = committed.has_change
+
+    def look_and_commit(operation_id):
+        found = has_change(operation_id)
+        commit_operations(writer, *submit.call_args.args, actor_domain=BOB, now=0, compare_and_set=True)
+        return found
+
+    with (
+        patch.object(committer, "submit", side_effect=Unreachable("no answer")) as submit,
+        patch.object(committed, "has_change", look_and_commit),
+    ):
+        await mount.files.make(top(mount), b"new", folder())
+    await mount.settled()
+    assert names_in(mount, top(mount)) == [b"new"]
+
+
 async def test_a_folder_that_was_shown_from_memory_goes_when_a_command_removes_it(
     bob: tuple[Mount, BobsCommitter],
 ) -> None:

@@ -68,12 +68,7 @@ class Commits:
         """Run the plan while its directories are leased, and commit its operation. None if there was nothing to do."""
         await self._write_back.throttle(store.feed_id, is_removal=is_removal)
         own = store.owner == self._own_domain
-        unanswered: feed_pb2.TreeOperation | None = None
-        in_doubt = False  # it was submitted, so its owner may have committed it
         while True:
-            if unanswered is not None and self._view.committed.has_change(unanswered.id):
-                self._view.committed.refresh()
-                return unanswered
             keys = leased() if own else ()
             is_leased = self._leases.holds(keys)
             if not is_leased and await self._leases.retry_unreachable(partial(self._leases.acquire, keys)):
@@ -90,9 +85,8 @@ class Commits:
                 )
             # only the owner knows whether a directory's new parent has been moved below it meanwhile
             changes_parent = of_directory and operation.rename.from_parent != operation.rename.to_parent
-            if unanswered is not None:
-                operation = unanswered  # the owner ignores whatever else comes under a known id
-            elif not own and (exclusive or changes_parent):
+            if not own and (exclusive or changes_parent):
+                in_doubt = False  # it was submitted, so its owner may have committed it
                 try:
                     if exclusive and await self._record_reserved(store, operation, of_directory, plan):
                         return operation
@@ -101,12 +95,12 @@ class Commits:
                     in_doubt = True
                     return await self._compare_and_set(store, operation, of_directory)
                 except Unreachable:
-                    unanswered = operation  # queued, and not exclusive (docs/reference/mount.md)
-                    continue
-            if await self._record(store, operation, of_directory, in_doubt=in_doubt):
+                    return await self._record_unanswered(store, operation, plan, in_doubt=in_doubt)
+            if self._record(store, operation, of_directory):
                 return operation
+            await self._write_back.journal.reclaim_space()
 
-    async def _record(
+    def _record(
         self,
         store: DataStore,
         operation: feed_pb2.TreeOperation,
@@ -115,14 +109,13 @@ class Commits:
         promised: bool = False,
         in_doubt: bool = False,
     ) -> bool:
-        """Journal the operation and show it, without waiting. False: the journal was full and has space now, so the
-        plan must run again. The flags are those of `WriteBack.change`. Raises: Full."""
+        """Journal the operation and show it, without waiting. False: the journal is full; after reclaiming space
+        the plan must run again. The flags are those of `WriteBack.change`."""
         try:
             seq = self._write_back.change(
                 store.feed_id, operation, of_directory=of_directory, promised=promised, in_doubt=in_doubt
             )
         except Full:
-            await self._write_back.journal.reclaim_space()
             return False
         apply = self._view.overlay.apply_promised if promised else self._view.overlay.apply
         if reason := apply(seq, store, operation, operation.time_nanoseconds):
@@ -146,11 +139,29 @@ class Commits:
         try:
             while True:
                 plan()  # the tree may have changed meanwhile; the reservation is for the first operation
-                if await self._record(store, operation, of_directory, promised=True):
+                if self._record(store, operation, of_directory, promised=True):
                     return True
+                await self._write_back.journal.reclaim_space()
         except BaseException:
             await self._committer.give_up_name(store, operation)
             raise
+
+    async def _record_unanswered(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, plan: Plan, *, in_doubt: bool
+    ) -> feed_pb2.TreeOperation | None:
+        """Queue an operation whose owner did not answer; it is then not exclusive (docs/reference/mount.md)."""
+        committed = self._view.committed
+        while True:
+            with committed.database.read_transaction():  # or the operation could meet its own result
+                if committed.has_change(operation.id):
+                    committed.refresh()
+                    return operation
+                if (planned := plan()) is None:
+                    return None
+                # not the new plan's operation: the owner ignores whatever else comes under a known id
+                if self._record(store, operation, of_directory=planned[1], in_doubt=in_doubt):
+                    return operation
+            await self._write_back.journal.reclaim_space()
 
     async def refresh(self, store: DataStore, directory: DirectoryKey) -> None:
         """Try to get a lease, so that this home's other mounts send what they changed in a directory or file."""

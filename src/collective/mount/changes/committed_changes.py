@@ -24,7 +24,7 @@ class CommittedChanges:
     def __init__(self, overlay: Overlay, journal: Journal, library: Reader, now: Callable[[], float]) -> None:
         self._overlay = overlay
         self._journal = journal
-        self._database = library.database
+        self.database = library.database
         self.has_change = library.has_change
         self._now = now
         self._shown: dict[int, tuple[feed_pb2.OperationId, float]] = {}  # by seq, each with its monotonic deadline
@@ -33,7 +33,7 @@ class CommittedChanges:
         """Show a change from now on, unless the database does."""
         # The coordinator may write the change at any moment. A rename that met its own result below an overridden old
         # name would show the inode under both names.
-        with self._database.read_transaction():
+        with self.database.read_transaction():
             if self.has_change(operation.id):
                 self.refresh()  # what is shown of earlier changes of that name would hide it
                 return
