@@ -1319,6 +1319,22 @@ async def test_nobody_waits_long_for_a_host_without_room(world: World, count: in
     assert not maker.full_for(version)
 
 
+async def test_a_full_host_that_has_a_copy_after_all_is_not_full_for_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    maker = world.maker()
+    (version,) = put_versions(world.federation.catalogs["alice"], store_of(world), 1, [ALICE, BOB])
+    world.federation.sync()
+    world.pledge_bytes = 1
+    await world.rounds(maker, 5)
+    assert maker.full_for(version) == {BOB}
+    monkeypatch.setattr(
+        world.services[BOB], "offer", AsyncMock(return_value=control_pb2.OfferCopyReply(already_held=True))
+    )
+    await world.rounds(maker, 8)
+    assert not maker.full_for(version)
+
+
 async def test_rounds_overlap_again_after_the_list_was_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A `put` commits its first files before the others."""
     monkeypatch.setattr(sender, "COPIES_PER_CALL", 1)

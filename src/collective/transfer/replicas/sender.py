@@ -538,8 +538,9 @@ class ReplicaSender:
         taken = [
             copy for copy, answer in zip(offered, answers, strict=True) if not (answer.refused or answer.already_held)
         ]
-        for copy in taken:
-            worker.too_large.pop(copy.missing.number, None)
+        for copy in offered:
+            if copy.missing.version_id not in refused:
+                worker.too_large.pop(copy.missing.number, None)
         if taken:
             try:
                 with ExitStack() as tunnels:
