@@ -8,11 +8,11 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.catalogs import TestFederation, put_film
+from support.catalogs import TestFederation, put_film, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.admission import LeaveService, RemovalService
-from collective.catalog import datastores
+from collective.catalog import datastores, holdings
 from collective.catalog.commit import outbox
 from collective.core.errors import Unreachable
 from collective.net.methods import Caller
@@ -106,3 +106,29 @@ async def test_leave_and_removal_list_what_only_one_home_has(tmp_path: Path) -> 
     said = str(await removal.remove_member(Mock(), control_pb2.RemoveMemberRequest(member=bob.own_domain)))
     assert "1 change of yours" in said
     assert "1 of the files of bob@media.collective have no other holder" in said
+
+
+@pytest.mark.parametrize("is_host", [True, False])
+async def test_removal_lists_last_copies_of_backups_that_this_home_cannot_read(tmp_path: Path, is_host: bool) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob, carol = map(federation.add, ("alice", "bob", "carol"))
+    if not is_host:
+        bob.writer.choose_hosts = lambda feed_id, replicas, domains: list(set(domains) - {alice.own_domain})
+    store = datastores.create_datastore(bob.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    versions = put_versions(bob, store, 3, [bob.own_domain, carol.own_domain])
+    federation.sync()
+    holdings.hold(carol.writer, store, versions)
+
+    async def said(*unconfirmed: str) -> str:
+        federation.sync()
+        removal = RemovalService(alice, Mock(domain_of=str), Mock(), AsyncMock(return_value=set(unconfirmed)))
+        reply = await removal.remove_member(Mock(), control_pb2.RemoveMemberRequest(member=carol.own_domain))
+        return "".join(line for line in reply.means if line.startswith("/backups"))
+
+    if not is_host:
+        assert "cannot count: ask bob@media.collective" in await said()
+        return
+    assert not await said()
+    assert "3 of the files of bob@media.collective may be lost" in await said(bob.own_domain)
+    holdings.lose(bob.writer, [(store, versions[0])])
+    assert "1 of the files of bob@media.collective have no other holder" in await said()

@@ -119,26 +119,39 @@ class RemovalService:
             path = store.path_before.decode(errors="replace")
             if store.owner == domain:
                 yield from (f"{path}: {line}" for line in self._left_behind(store, others))
-            is_own = store.owner == self.catalog.own_domain
-            if is_own or (store.readable and not store.is_deleted and store.owner in {domain, *others}):
-                files = "your files" if is_own else f"the files of {member_identity(store.owner)}"
-                counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
-                if alone := counts.versions_with_fewer(1, others):
-                    lost = "they are lost unless a home still has a surplus copy"  # statements do not tell
-                    yield f"{path}: {alone} of {files} have no other holder: fetch them first, or {lost}"
-                if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
-                    yield f"{path}: {unsure} of {files} may be lost: no home that stays can confirm a copy now"
+            if store.owner == self.catalog.own_domain or (not store.is_deleted and store.owner in {domain, *others}):
+                yield from (f"{path}: {line}" for line in self._last_copies(store, domain, others, unconfirmed))
         yield "copies of its files take space at each home until `collective federation purge` is typed there"
         yield "its rights, machines and open invites end within seconds at every connected home"
         for other in sorted((others & unconfirmed) - {self.catalog.own_domain}):
             yield (
-                f"{member_identity(other)}'s home may be off: it serves that member until it learns of the removal, and"
-                " may have newer files of that member, so wait for it before `collective datastore adopt`"
+                f"{member_identity(other)}'s home may be off, or have trouble with a disk. If it is off, it serves that"
+                " member until it learns of the removal, and may have newer files of that member, so wait for it before"
+                " `collective datastore adopt`"
             )
         founder = self.catalog.reader.members()[0].domain
         if domain in {founder, *self.catalog.reader.root_state().deputies}:
             yield "it keeps its copy of the root key, which admits members: if you distrust it, found a new federation"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
+
+    def _last_copies(self, store: DataStore, domain: str, others: Set[str], unconfirmed: Set[str]) -> Iterator[str]:
+        """The files of a DataStore that may lose their last copy with that member."""
+        own, owner = self.catalog.own_domain, member_identity(store.owner)
+        is_known = store.readable or store.owner == own
+        if not is_known and own not in store.hosts:
+            if domain in store.hosts and store.owner != domain:
+                yield f"it may hold last copies, which this home cannot count: ask {owner} what `status` says there"
+            return
+        counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
+        if not is_known:
+            counts = counts.all_live()
+        files = "your files" if store.owner == own else f"the files of {owner}"
+        if alone := counts.versions_with_fewer(1, others):
+            remedy = "fetch them first" if is_known else "have them fetched first"
+            lost = "they are lost unless a home still has a surplus copy"  # statements do not tell
+            yield f"{alone} of {files} have no other holder: {remedy}, or {lost}"
+        if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
+            yield f"{unsure} of {files} may be lost: no home that stays can confirm a copy now"
 
     def _left_behind(self, store: DataStore, others: Set[str]) -> Iterator[str]:
         """What becomes of a DataStore when its owner is removed."""

@@ -135,6 +135,13 @@ class StoreCounts:
         placed = {key: group for key, group in self.copies.items() if member in key.holders | key.lacking}
         return replace(self, copies=placed)
 
+    def all_live(self) -> StoreCounts:
+        """With each version counted as live: a host that cannot read the tree does not know which ones are."""
+        copies: defaultdict[ReplicaSet, ReplicaSetTotals] = defaultdict(ReplicaSetTotals)
+        for replicas, group in self.copies.items():
+            copies[replicas._replace(is_live=True)].versions += group.versions
+        return replace(self, copies=dict(copies))
+
     def files_by_copies(self, members: Iterable[str]) -> dict[int, int]:
         """Copies at these members -> how many files have so many."""
         asked = frozenset(members)
