@@ -200,7 +200,7 @@ def test_recover_stolen_on_the_later_machine_ends_with_a_remedy(federation: Fede
     assert "This home is alice-2@media.collective now" in done.out, done.err
 
 
-@pytest.mark.parametrize("lost", ["database", "keys", "machine"])
+@pytest.mark.parametrize("lost", ["database", "keys", "machine", "machine, and the disk for a while"])
 def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
     """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""
     alice = federation.found("alice", storage_path=tmp_path / "disk")
@@ -222,6 +222,8 @@ def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_pa
     again = alice
     if lost == "machine":
         again = Home(tmp_path / "again", "alice", storage_path=tmp_path / "disk")
+    if lost.endswith("for a while"):
+        again = Home(tmp_path / "again", "alice", storage_path=tmp_path / "new")
     if lost == "keys":
         shutil.rmtree(alice.path / "identity")
     with (alice.path / "config.json").open("a") as config:
@@ -234,6 +236,11 @@ def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_pa
         path.unlink()
     try:
         again.start()
+        if lost.endswith("for a while"):
+            wait_for(lambda: "chunks/ and any pages-*" in again.run("status").out, "the advice for an old disk")
+            assert again.stop() == 0
+            subprocess.run("rsync -a disk/chunks disk/pages-* new/", shell=True, check=True, cwd=tmp_path)
+            again.start()
         wait_for(lambda: again.run("get", "/media/film", tmp_path / "back").code == 0, "the film to be readable")
         assert (tmp_path / "back").read_bytes() == content
         wait_for(lambda: again.status()["doubt"] is None and again.status()["healthy"], "the copy to count")
