@@ -56,6 +56,42 @@ async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
     assert "files since removed" not in await grant(members, b"/media", feed_pb2.WRITE)
 
 
+@pytest.mark.parametrize("is_dry_run", [False, True])
+async def test_who_revokes_a_pattern_is_told_who_keeps_the_right(members: World, is_dry_run: bool) -> None:
+    await create(members, "alice", b"/media")
+    await grant(members, b"/media", feed_pb2.READ, feed_pb2.WRITE)
+    grants, everybody = grants_of(service(members, "alice")), "*@media.collective"
+    rights = [feed_pb2.READ, feed_pb2.WRITE]
+    await grants.grant(HERE, control_pb2.GrantRightsRequest(path=b"/media", rights=rights, subject=everybody))
+    request = control_pb2.RevokeRightsRequest(path=b"/media", rights=[feed_pb2.READ], subject=everybody)
+    if is_dry_run:
+        reply = await grants.plan_revocation(HERE, control_pb2.PlanRevocationRequest(revocation=request))
+    else:
+        reply = await grants.revoke(HERE, request)
+    kept = [note for note in reply.notes if "keeps" in note]
+    assert kept == ["bob@media.collective keeps a right by another grant: bob@media.collective may READ in /media"]
+
+
+async def test_a_writer_without_delete_is_told_what_it_may_remove(members: World) -> None:
+    await create(members, "alice", b"/media")
+    grants = grants_of(service(members, "alice"))
+    request = control_pb2.ExplainRightRequest(path=b"/media", right=feed_pb2.DELETE, subject="bob@media.collective")
+    assert "what it created" not in (await grants.explain(HERE, request)).reason
+    await grant(members, b"/media", feed_pb2.WRITE)
+    reply = await grants.explain(HERE, request)
+    assert not reply.allowed
+    assert "what it created" in reply.reason
+
+
+async def test_delete_without_write_is_said_to_remove_nothing(members: World) -> None:
+    await create(members, "alice", b"/media")
+    assert "needs WRITE too" in await grant(members, b"/media", feed_pb2.DELETE)
+    request = control_pb2.ExplainRightRequest(path=b"/media", right=feed_pb2.DELETE, subject="bob@media.collective")
+    assert "needs WRITE too" in (await grants_of(service(members, "alice")).explain(HERE, request)).reason
+    await grant(members, b"/media", feed_pb2.WRITE)
+    assert "needs WRITE too" not in await grant(members, b"/media", feed_pb2.DELETE)
+
+
 async def test_a_grant_that_has_expired_is_not_listed(members: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await create(members, "alice", b"/media")
     commands = service(members, "alice")

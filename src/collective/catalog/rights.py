@@ -8,7 +8,7 @@ be passed on: two members could otherwise keep each other's access alive.
 from __future__ import annotations
 
 import os
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
@@ -17,11 +17,11 @@ from itertools import product
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised
-from collective.catalog.models import DataStore, path_text
+from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
-from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
+from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
 from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
 
@@ -47,12 +47,11 @@ class Revocation:
         """The grants with the rights that are taken, and what to publish. Raises: NotFound (nothing like that was
         granted), Refused (another grant gives the same right: it is named)."""
         pattern = str(parse_pattern(self.subject))
-        existing = reader.grants_of(self.owner)
         stores = [store for store in reader.datastores() if store.owner == self.owner]
         paths_before = {store.path: store.path_before for store in stores if store.is_deleted}
         theirs = [
             (paths_before.get(grant.path) or _shown_path(reader, grant), grant)
-            for grant in existing
+            for grant in reader.grants_of(self.owner)
             if grant.subject == pattern
             and (not self.giver or (grant.granted_by and parse_address(grant.granted_by).domain == self.giver))
         ]
@@ -79,11 +78,36 @@ class Revocation:
                 f"{pattern} was granted nothing like that in {path_text(self.path)}",
                 "`collective datastore show` lists the grants of a DataStore",
             )
-        if is_checked:
-            gone = {grant.id for grant in withdrawn}
-            left = [one for one in (*existing, *changes) if isinstance(one, feed_pb2.Grant) and one.id not in gone]
-            _check_no_other_grant(reader, stores, left, withdrawn, asked, now)
+        for _, reason in self._kept(reader, withdrawn, changes, now) if is_checked else ():
+            raise Refused(f"{pattern} would keep that right: {reason}", "take that grant back first")
         return withdrawn, changes
+
+    def notes(self, reader: Reader, now: float) -> list[str]:
+        """Who keeps a right by another grant when a pattern loses it, or a member what was passed on to it. Ask before
+        the revocation. Raises: as `plan`."""
+        kept = dict.fromkeys(self._kept(reader, *self.plan(reader, now), now))
+        return [f"{member_identity(domain)} keeps a right by another grant: {reason}" for domain, reason in kept]
+
+    def _kept(
+        self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], changes: Sequence[GrantChange], now: float
+    ) -> Iterator[tuple[str, str]]:
+        """Each member that would keep a withdrawn right, with the grant that gives it."""
+        gone, pattern = {grant.id for grant in withdrawn}, parse_pattern(self.subject)
+        grants = (*reader.grants_of(self.owner), *changes)
+        left = [one for one in grants if isinstance(one, feed_pb2.Grant) and one.id not in gone]
+        is_pattern = "*" in self.subject
+        domains = sorted(reader.active_members().keys() - {self.owner}) if is_pattern else [member_domain(str(pattern))]
+        for grant, store, domain in product(withdrawn, reader.datastores(), domains):
+            if store.owner != self.owner or not path_covers(grant.path, store.path):
+                continue
+            encrypted, subject = grant.sealed_sub_path, FederatedAddress("coord", domain)
+            folder = reader.decrypt_sub_path(store.feed_id, encrypted) if encrypted else b""
+            if folder is None or (is_pattern and not pattern.includes(subject, reader.federation_domain())):
+                continue
+            for right in grant.rights:
+                verdict = reader.judge(left, subject, right, store, folder, now=now)
+                if verdict.allowed and (not self.rights or right in self.rights):
+                    yield domain, verdict.reason
 
 
 def revoke(
@@ -100,27 +124,6 @@ def _with_rights(grant: feed_pb2.Grant, id_: bytes, rights: Container[int]) -> f
     copy = deepcopy(grant)
     copy.id, copy.rights[:] = id_, [right for right in grant.rights if right in rights]
     return copy
-
-
-def _check_no_other_grant(
-    reader: Reader,
-    stores: Sequence[DataStore],
-    left: Sequence[feed_pb2.Grant],
-    withdrawn: Sequence[feed_pb2.Grant],
-    rights: set[int],
-    now: float,
-) -> None:
-    """Raises: Refused when a member would keep a right by another grant."""
-    for grant, store in product(withdrawn, stores):
-        encrypted = grant.sealed_sub_path
-        folder = reader.decrypt_sub_path(store.feed_id, encrypted) if encrypted else b""
-        if folder is None or not path_covers(grant.path, store.path):
-            continue
-        subject = FederatedAddress("coord", member_domain(grant.subject))
-        for right in rights.intersection(grant.rights):
-            verdict = reader.judge(left, subject, right, store, folder, now=now)
-            if verdict.allowed:
-                raise Refused(f"{grant.subject} would keep that right: {verdict.reason}", "take that grant back first")
 
 
 def check_may_share(

@@ -64,8 +64,10 @@ class GrantService:
         asked, own = request.revocation, self.own_address.domain
         owner, path = self._place(asked.path)
         revocation = Revocation(owner, path, asked.rights, asked.subject, giver="" if owner == own else own)
-        withdrawn, _ = await asyncio.to_thread(revocation.plan, self.catalog.reader, self.catalog.clock.wall())
-        return control_pb2.RevokeRightsReply(withdrawn=withdrawn)
+        reader, now = self.catalog.reader, self.catalog.clock.wall()
+        withdrawn, _ = await asyncio.to_thread(revocation.plan, reader, now)
+        notes = await asyncio.to_thread(revocation.notes, reader, now)
+        return control_pb2.RevokeRightsReply(withdrawn=withdrawn, notes=notes)
 
     async def explain(self, caller: Caller, request: control_pb2.ExplainRightRequest) -> control_pb2.ExplainRightReply:
         """Which grant gives a right, or who could give it."""
@@ -74,7 +76,13 @@ class GrantService:
         subject = _component(self.catalog.reader, request.subject)
         may, now = self.catalog.reader.may, self.catalog.clock.wall()
         verdict = await asyncio.to_thread(may, subject, request.right, store.feed_id, inside, now=now)
-        remedy = ""
+        reason, remedy = verdict.reason, ""
+        if request.right == feed_pb2.DELETE and not store.is_orphaned:
+            writing = await asyncio.to_thread(may, subject, feed_pb2.WRITE, store.feed_id, inside, now=now)
+            if writing.allowed and not verdict.allowed:
+                reason += "; WRITE lets that member remove and rename what it created itself"
+            elif verdict.allowed and not writing.allowed:
+                reason += "; but removing needs WRITE too, which it lacks"
         if not verdict.allowed and store.is_orphaned:
             remedy = ORPHANED_HINT
         elif not verdict.allowed:
@@ -82,7 +90,7 @@ class GrantService:
             line = f"collective datastore grant {quote(path_text(request.path))} {right} {quote(request.subject)}"
             at_home = store.owner == self.own_address.domain
             remedy = line if at_home else f"{member_identity(store.owner)} can give it: {line}"
-        return control_pb2.ExplainRightReply(allowed=verdict.allowed, reason=verdict.reason, remedy=remedy)
+        return control_pb2.ExplainRightReply(allowed=verdict.allowed, reason=reason, remedy=remedy)
 
     # ------------------------------------------------------------ for other members
 
@@ -114,16 +122,17 @@ class GrantService:
             ) from error
 
     async def _revoke(self, request: control_pb2.RevokeRightsRequest, giver: str) -> control_pb2.RevokeRightsReply:
-        def take_back(writer: FeedWriter) -> list[feed_pb2.Grant]:
+        def take_back(writer: FeedWriter) -> control_pb2.RevokeRightsReply:
             now = self.catalog.clock.wall()
+            revocation = Revocation(writer.own_domain, request.path, request.rights, request.subject, giver)
+            notes = revocation.notes(writer.reader, now)
             taken = revoke(writer, request.path, list(request.rights), request.subject, giver=giver, now=now)
             maintenance.maintain(writer, now)  # a new key, so that nothing new can be read with the old one
-            return taken
+            if feed_pb2.READ in (request.rights or {right for grant in taken for right in grant.rights}):
+                notes.append("what was fetched before cannot be taken back")
+            return control_pb2.RevokeRightsReply(withdrawn=taken, notes=notes)
 
-        withdrawn = await self.catalog.change(take_back)
-        lost = set(request.rights) or {right for grant in withdrawn for right in grant.rights}
-        notes = ["what was fetched before cannot be taken back"] if feed_pb2.READ in lost else []
-        return control_pb2.RevokeRightsReply(withdrawn=withdrawn, notes=notes)
+        return await self.catalog.change(take_back)
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
         def grant(writer: FeedWriter) -> feed_pb2.Grant:
@@ -152,17 +161,19 @@ class GrantService:
             notes.append(
                 "who has SHARE may pass on the rights that he has, to single members, for as long as he has them"
             )
-        if feed_pb2.WRITE in request.rights and not await asyncio.to_thread(self._may_read, granted):
+        if feed_pb2.WRITE in request.rights and not await asyncio.to_thread(self._has, granted, feed_pb2.READ):
             notes.append(
                 "WRITE without READ is a drop box: small new files can be put in, nothing can be listed or read"
             )
+        if feed_pb2.DELETE in request.rights and not await asyncio.to_thread(self._has, granted, feed_pb2.WRITE):
+            notes.append("removing needs WRITE too")
         return control_pb2.GrantRightsReply(grant=granted, notes=notes)
 
-    def _may_read(self, given: feed_pb2.Grant) -> bool:
-        """Whether a grant's subject has READ, by any grant, in all DataStores that the grant covers."""
+    def _has(self, given: feed_pb2.Grant, right: int) -> bool:
+        """Whether a grant's subject has a right, by any grant, in all DataStores that the grant covers."""
 
         def includes(other: feed_pb2.Grant) -> bool:
-            if feed_pb2.READ not in other.rights or has_expired(other, self.catalog.clock.wall()):
+            if right not in other.rights or has_expired(other, self.catalog.clock.wall()):
                 return False
             if "*" in given.subject:
                 return other.subject == given.subject
