@@ -25,7 +25,8 @@ def test_join_with_a_code(federation: Federation, tmp_path: Path) -> None:
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     (tmp_path / "film").write_bytes(bytes(range(256)) * 1000)
     alice.ok("put", tmp_path / "film", "/media/film")
-    invited = alice.ok("federation", "invite", "create", "--datastores", "/media:read", "--json").json
+    alice.ok("datastore", "create", "/family")
+    invited = alice.ok("federation", "invite", "create", "--datastores", "/media:read,/family:write", "--json").json
     code = invited["join"].rpartition(" ")[2]
 
     bob = federation.home("bob")
@@ -34,7 +35,7 @@ def test_join_with_a_code(federation: Federation, tmp_path: Path) -> None:
     assert joined.code == 0, joined.err
     assert invited["root_certificate"] in joined.err, "what both compare"
     assert "--member" in joined.err, "nobody was asked for the home's name"
-    assert joined.json["readable"] == ["/media"]
+    assert sorted(joined.json["readable"]) == ["/family", "/media"]
     assert "needs no invite" in bob.run("federation", "join", "--invite", code).err
     bob.start()
     bob.ok("get", "/media/film", tmp_path / "seen")

@@ -214,8 +214,8 @@ async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
 async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozenset()) -> dict[bytes, str]:
     """Sync with the other members; returns the paths of the readable DataStores by id.
 
-    Ends when one is readable and so are all that are `wanted`, or after `MEETING_SECONDS`: the coordinator syncs later
-    with members that were away.
+    Ends when one is readable and so are all that its owner has granted and all that are `wanted`, or after
+    `MEETING_SECONDS`: the coordinator syncs later with members that were away.
     """
     with home.locked():
         context = open_context(home, clock, SILENT)
@@ -225,11 +225,17 @@ async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozens
             stores = context.catalog.reader.datastores()
             return {store.feed_id: store.path.decode(errors="replace") for store in stores if store.readable}
 
+        def granted() -> set[bytes]:
+            reader = context.catalog.reader
+            owners = {store.owner for store in reader.datastores() if store.readable}
+            theirs = [store.feed_id for store in reader.datastores() if store.owner in owners and not store.is_deleted]
+            return {store_id for store_id in theirs if reader.may_read_here(store_id, clock.wall())}
+
         tasks = [asyncio.create_task(work) for work in (parts.gossip.run(), parts.handshakes.run())]
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MEETING_SECONDS):
-                    while not (found := readable()) or not wanted <= found.keys():
+                    while not (found := readable()) or not wanted | granted() <= found.keys():
                         await context.writer(lambda: maintenance.maintain(context.catalog.writer, clock.wall()))
                         await asyncio.sleep(POLL_SECONDS)
             return readable()
