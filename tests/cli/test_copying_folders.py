@@ -226,6 +226,11 @@ def test_many_files_are_few_entries_and_none_when_nothing_changed(library: Libra
     assert entries() == after
 
 
+def test_a_file_at_the_top_is_not_taken_for_a_new_datastore(library: Library, tmp_path: Path) -> None:
+    (tmp_path / "film.mkv").touch()
+    assert "as in /media/film.mkv" in library.run("put", tmp_path / "film.mkv", "/", fails=True).exception.hint
+
+
 def test_folders_that_are_datastores_or_lead_to_them_stay_as_they_are(library: Library, tmp_path: Path) -> None:
     """A copy of several DataStores goes back above them; what lies in none is refused before anything is done."""
     library.run("datastore", "create", "/shelf/films", "--replicas", "1")

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.terminals import first_line_at_terminal
 
 
 def random_file(path: Path, size_bytes: int) -> str:
@@ -191,6 +192,9 @@ def test_a_pledge_counts_a_version_once(federation: Federation, tmp_path: Path) 
     alone = alice.run("put", tmp_path / "too-much", "/media/too-much", "--level", "two", "--timeout", "2")
     assert alone.code == 1
     assert "only at level local" in alone.err
+    assert "waiting until a second home" in first_line_at_terminal(
+        alice.command("put", tmp_path / "too-much", "/media/too-much", "--level", "two", "--quiet")
+    )
 
 
 def test_clean_stop_and_start(federation: Federation, tmp_path: Path) -> None:

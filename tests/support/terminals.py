@@ -31,3 +31,14 @@ def recovery_words_from(command: Sequence[str]) -> list[str]:
     os.close(ours)
     assert process.wait(SECONDS) == 0, shown
     return [words[number] for number in range(1, 13)]
+
+
+def first_line_at_terminal(command: Sequence[str]) -> str:
+    """Run a command until it has printed a line, and end it."""
+    ours, theirs = pty.openpty()
+    with subprocess.Popen(command, stdout=theirs, stderr=theirs) as process, open(ours) as terminal:
+        os.close(theirs)
+        try:
+            return terminal.readline()
+        finally:
+            process.terminate()

@@ -122,7 +122,7 @@ def put(
         result = None
         try:
             with _progress_bar(source.name, quiet) as advance:
-                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush))
+                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush, _note_waiting))
             results.append(result)
             if not wants_json():
                 _print_put(result)
@@ -140,6 +140,12 @@ def put(
         for problem in others:
             print_error(problem)
         raise last
+
+
+def _note_waiting() -> None:
+    """At a terminal only: cron would mail it."""
+    if sys.stderr.isatty():
+        note("all is stored in this home; waiting until a second home has it. After Ctrl-C the copying goes on")
 
 
 def _check_all_done(result: PutResult) -> None:

@@ -80,10 +80,11 @@ class CommittedTree:
         known = [path_text(store.path) for store in visible]
         near = get_close_matches("/".join(shown_path.split("/")[:2]), known, n=1)
         meant = f"is {near[0]} meant? Else " if near else ""
-        return NotFound(
-            f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""),
-            f"{meant}make one: collective datastore create {quote(shown_path.rsplit('/', 1)[0] or shown_path)}",
-        )
+        folder, _, name = shown_path.rpartition("/")
+        hint = f"make one: collective datastore create {quote(folder or shown_path)}"
+        if not folder and "." in name:  # probably a file's name
+            hint = f"a file needs a DataStore in its path, as in {quote(f'/media/{name}')}; `collective ls` lists them"
+        return NotFound(f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""), meant + hint)
 
     def shown_path(self, store: DataStore) -> bytes:
         """Where a DataStore stands in the joined tree."""

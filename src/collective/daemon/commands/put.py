@@ -55,6 +55,7 @@ from collective.wire import control_pb2
 FILES_AT_ONCE = 8  # large files, or batches of small ones
 BATCH_FILES = 64  # small files; one batch is encrypted while another is sent
 SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: there may be thousands more
+LONG_WAIT_SECONDS = 5.0  # for a second copy; then the user is told what the command waits for
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
 
@@ -166,9 +167,11 @@ async def put_path(
     advance: Advance,
     clock: Clock,
     flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
+    on_long_wait: Callable[[], None],
 ) -> PutResult:
     """Store a file, or a folder with everything below.
-    `flush_mounts` waits for what mounts have not sent at the paths that will be written.
+    `flush_mounts` waits for what mounts have not sent at the paths that will be written. `on_long_wait` is called
+    when all is stored here and a second home keeps the command waiting.
 
     A file that cannot be stored does not keep the others of its folder from it. Raises: NotFound, Refused, Conflict,
     Full, Unreachable.
@@ -208,7 +211,11 @@ async def put_path(
             level_timeout_seconds = 0.0  # no second home can take it now
         if result.kept:
             level_timeout_seconds = min(level_timeout_seconds, SHORT_WAIT_SECONDS)  # it was waited for
-        await _await_level(control, stored, level_timeout_seconds, result)
+        reminder = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, on_long_wait)
+        try:
+            await _await_level(control, stored, level_timeout_seconds, result)
+        finally:
+            reminder.cancel()
         result.level_seconds = clock.monotonic() - began
     return result
 
