@@ -31,7 +31,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.purge import copies_here, purge, release_purged
 from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.retention import overflow, pins, popular
-from collective.catalog.rights import revoke
+from collective.catalog.rights import Revocation, revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.chunks.index import ChunkIndex
@@ -106,6 +106,29 @@ def test_the_same_files_show_at_the_same_path_everywhere(world: World) -> None:
     put(world.bob, b"/media/films/new", b"new")
     world.federation.sync()
     assert world.carol.reader.tree.find(b"/media/films/new") is not None
+
+
+@pytest.mark.parametrize("had_delete", [True, False])
+def test_a_reader_whom_the_adopter_revokes_cannot_fetch_from_the_old_datastore(world: World, had_delete: bool) -> None:
+    """carol may only read: if her revocation counted at other homes, any reader could shut the others out."""
+    adopter, other = (world.bob, world.carol) if had_delete else (world.carol, world.bob)
+    dave, now = f"dave@{FEDERATION}", world.federation.clock.wall()
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], dave)
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(adopter)
+
+    def is_served() -> list[bool]:
+        homes, reader = (adopter, other, world.dave), world.dave.writer.own.coordinator_address
+        return [home.reader.may_fetch(reader, world.old.feed_id, now).allowed for home in homes]
+
+    assert is_served() == [True] * 3
+    notes = Revocation(adopter.own_domain, b"/media", [], dave).notes(adopter.reader, now)
+    assert ("can still fetch" in str(notes)) != had_delete
+    revoke(adopter.writer, b"/media", [], dave, now=now)
+    world.federation.sync()
+    assert is_served() == [False, not had_delete, not had_delete]
+    assert all(home.reader.may_read_here(world.old.feed_id, now) for home in (adopter, other))
 
 
 def test_an_interrupted_adoption_goes_on(world: World) -> None:

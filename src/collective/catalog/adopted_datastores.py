@@ -58,10 +58,11 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         copied = feed
     with writer.database.change():
         old = writer.reader.store(old.feed_id)  # a late entry may have renamed it, and moved its grants
+        # the grants first: a home that has only the definition would refuse the readers (`Reader.may_fetch`)
+        grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
         writer.publish(definition)
-        grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
         want_pages(writer)  # an owner without free space needs the pages to forward what others hold
 
 

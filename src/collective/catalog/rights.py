@@ -83,10 +83,22 @@ class Revocation:
         return withdrawn, changes
 
     def notes(self, reader: Reader, now: float) -> list[str]:
-        """Who keeps a right by another grant when a pattern loses it, or a member what was passed on to it. Ask before
-        the revocation. Raises: as `plan`."""
-        kept = dict.fromkeys(self._kept(reader, *self.plan(reader, now), now))
-        return [f"{member_identity(domain)} keeps a right by another grant: {reason}" for domain, reason in kept]
+        """Who keeps a right by another grant when a pattern loses it, a member what was passed on to it, or a reader
+        of an adopted DataStore. Ask before the revocation. Raises: as `plan`."""
+        withdrawn, changes = self.plan(reader, now)
+        kept = self._kept(reader, withdrawn, changes, now)
+        notes = [f"{member_identity(domain)} keeps a right by another grant: {reason}" for domain, reason in kept]
+        for grant, store in product(withdrawn, reader.datastores()):
+            is_read = feed_pb2.READ in grant.rights and (not self.rights or feed_pb2.READ in self.rights)
+            old = reader.find_store(store.adopts) if store.owner == self.owner else None
+            if not (is_read and old and path_covers(grant.path, store.path)):
+                continue
+            if not reader.could_adopt(self.owner, old, feed_pb2.DELETE):
+                notes.append(
+                    f"whoever {member_identity(old.owner)} let read can still fetch what {path_text(store.path)} had"
+                    " before its adoption, from other homes that hold copies"
+                )
+        return list(dict.fromkeys(notes))
 
     def _kept(
         self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], changes: Sequence[GrantChange], now: float

@@ -335,8 +335,21 @@ class Reader:
         }
 
     def may_read_here(self, store_id: bytes, now: float) -> bool:
-        """`may_read` of this home."""
-        return self.may_read(self.own_domain, store_id, now)
+        """`may_fetch` of this home."""
+        return self.may_fetch(FederatedAddress("coord", self.own_domain), store_id, now).allowed
+
+    def may_fetch(self, subject: FederatedAddress, store_id: bytes, now: float) -> Verdict:
+        """Whether a component may read a DataStore's contents. Nobody can withdraw a removed member's grant, so it
+        counts only while the adopter grants READ too, if that is this home, or a member that had DELETE."""
+        verdict = self.may(subject, feed_pb2.READ, store_id, now=now)
+        if not verdict.allowed or not (old := self.store(store_id)).is_orphaned:
+            return verdict
+        adoptions = [new for new in self.datastores() if new.adopts == store_id and new.adopted_whole]
+        deciding = [new for new in adoptions if new.owner == self.own_domain] or [
+            new for new in adoptions if self.could_adopt(new.owner, old, feed_pb2.DELETE)
+        ]
+        verdicts = [self.may(subject, feed_pb2.READ, new.feed_id, now=now) for new in deciding]
+        return max(verdicts, key=lambda one: one.allowed, default=verdict)
 
     def may_follow(self, domain: str, store: DataStore, now: float) -> bool:
         """Whether a member owns, hosts or may read a DataStore."""

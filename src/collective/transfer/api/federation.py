@@ -248,7 +248,7 @@ class FederationService:
         return self._layout_held(store_id, version_id)
 
     def _check_readable(self, identity: PeerIdentity, store_id: bytes, version_id: bytes = b"") -> None:
-        verdict = self.catalog.reader.may(identity.address, feed_pb2.READ, store_id, now=self.catalog.clock.wall())
+        verdict = self.catalog.reader.may_fetch(identity.address, store_id, self.catalog.clock.wall())
         if not verdict.allowed and not (
             identity.kind is ComponentKind.COORDINATOR
             and version_id
