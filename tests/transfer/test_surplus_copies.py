@@ -773,6 +773,18 @@ async def test_a_file_that_no_home_has_room_for_keeps_no_other_from_leaving(
     assert not leaving.stuck
 
 
+async def test_files_leave_as_soon_as_enough_homes_are_in_step(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_overflow(world, monkeypatch)
+    dave, in_step = "dave.media.collective", {CAROL}
+    leaving = overflowing(world, lambda *_: [dave], None, lambda: frozenset(in_step))
+    await leaving.tick(0.0)
+    assert leaving.stuck
+    in_step.add(dave)
+    await leaving.tick(30.0)
+    assert leaving.leaving
+    assert not leaving.stuck
+
+
 @pytest.mark.long
 async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world: World) -> None:
     versions = put_versions(world.alice, world.store, 1500, [ALICE, BOB])

@@ -50,6 +50,7 @@ class Overflow:
     """Version -> (DataStore, bytes): on as many other homes as copies are asked for, or on its way there."""
     stuck: dict[bytes, int] = field(default_factory=dict)
     """DataStore -> how many other homes its files need to leave, where fewer answer and have free space."""
+    _stuck_with: Set[str] = frozenset()  # the members that were in step then
     _opened: dict[bytes, float] = field(default_factory=dict)  # version -> when (seconds since 1970)
     _wanted: tuple[int, float] = (0, 0.0)  # bytes that did not fit, and until when space is freed for them
     _look_at: float = 0.0  # monotonic seconds
@@ -84,6 +85,8 @@ class Overflow:
             store for store in self.catalog.reader.own_datastores() if store.readable and overflow.overflows(store)
         ]
         await self._evict_shown({store.feed_id for store in stores})
+        if self.stuck and not self.in_step() <= self._stuck_with:  # as after a commit, which others answer with entries
+            self._look_at = min(self._look_at, self._soonest)
         if lacking > 0 and stores and now >= self._look_at:
             self._look_at, began = now + LOOK_SECONDS, self.catalog.clock.monotonic()
             lacking -= await asyncio.to_thread(self._coming_bytes, stores)
@@ -135,8 +138,9 @@ class Overflow:
         if self.catalog.writer.is_unverified(store_id):
             return  # nothing is signed there now
         store, placements = self.catalog.reader.store(store_id), []
-        if len(self._others(self.in_step())) < store.replicas:  # else `choose` would reserve space in vain
-            self.stuck[store_id] = store.replicas
+        in_step = self.in_step()
+        if len(self._others(in_step)) < store.replicas:  # else `choose` would reserve space in vain
+            self.stuck[store_id], self._stuck_with = store.replicas, in_step
             return
         full = full_members(self.catalog.reader)
         for version_id, size_bytes in versions:
@@ -145,7 +149,7 @@ class Overflow:
             chosen = self.choose(replace(store, replicas=store.replicas + 1), version_id, size_bytes, author)
             others = self._able_to_hold((store_id, version_id), dict.fromkeys([*standing, *chosen]), full)
             if len(others) < store.replicas:
-                self.stuck[store_id] = store.replicas
+                self.stuck[store_id], self._stuck_with = store.replicas, in_step & self.in_step()
                 continue
             self.leaving[version_id] = store_id, size_bytes
             members = list(dict.fromkeys([*standing, *others[: store.replicas]]))
