@@ -24,7 +24,7 @@ def recovery_words_from(command: Sequence[str]) -> list[str]:
             break
         shown += part.decode(errors="replace")
         words = {int(number): word for number, word in re.findall(r"(\d+)\. ([a-z]+)", shown)}
-        questions = re.findall(r"written down\?|Word (\d+): ", shown)
+        questions = re.findall(r"Go on\?|written down\?|Word (\d+): ", shown)
         if len(questions) > answered:
             answered = len(questions)
             os.write(ours, f"{words[int(questions[-1])] if questions[-1] else 'y'}\n".encode())
