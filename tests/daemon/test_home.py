@@ -201,6 +201,10 @@ def test_the_coordinator_is_started_again_as_it_was(tmp_path: Path) -> None:
     assert home.start_line == f"collective --home '{home.path}' {typed}"
     home.note_start("sudo systemctl start collective@alice")
     assert home.start_line == "sudo systemctl start collective@alice"
+    (home.path / "left").touch()
+    assert home.start_line == f"sudo rm '{home.path}/left' && sudo systemctl start collective@alice"
+    home.note_start(typed)
+    assert home.start_line == f"collective --home '{home.path}' {typed} --come-back"
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,7 @@ def test_a_member_leaves_and_comes_back(three: Federation) -> None:
     again = carol.run("coordinator", "--federation")
     assert again.code == 1
     assert "--come-back" in again.err
+    assert "--storage" in again.err, "the options of its last start"
     carol.start("--come-back")
     wait_for(lambda: state_at(alice, "carol") == state_at(bob, "carol") == "alive", "carol to be there again")
 

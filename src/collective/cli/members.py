@@ -108,7 +108,7 @@ def leave(yes: bool) -> None:
     if reply.not_told:
         then = "the other members will inform them" if reply.told else "inform their owners yourself"
         say(f"Could not be reached: {', '.join(reply.not_told)}; {then}.")
-    say("The coordinator stops. To come back: collective coordinator --come-back")
+    say(f"The coordinator stops. To come back: {current_folder().start_line}")
 
 
 @click.group()

@@ -115,11 +115,15 @@ class HomeFolder:
 
     @property
     def start_line(self) -> str:
-        """The command that starts the coordinator like last time: with those options, or by its service manager."""
+        """The command that starts the coordinator like last time: with those options, or by its service manager. After
+        `federation leave` it also returns to the federation."""
         kept = self._kept_start_line()
-        if kept.startswith(SERVICE_COMMANDS):
-            return kept
-        return f"{self.command_line} {kept or 'coordinator --federation --storage 1TB'}"
+        if not kept.startswith(SERVICE_COMMANDS):
+            options = kept or "coordinator --federation --storage 1TB"
+            return f"{self.command_line} {options}{' --come-back' if self.has_left() else ''}"
+        if self.has_left():  # a unit takes no further option
+            return f"{kept.partition('systemctl')[0]}rm {shlex.quote(str(self.path / 'left'))} && {kept}"
+        return kept
 
     def note_start(self, line: str) -> None:
         """Keep what started the coordinator: `coordinator` with its options, or a service manager's command."""

@@ -53,7 +53,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
     asyncio.get_running_loop().set_default_executor(ElasticPool())
     with until_stopped() as stop, home.locked():
         if home.has_left() and not settings.come_back:
-            raise Misconfigured("this home left the federation", "to come back: collective coordinator --come-back")
+            raise Misconfigured("this home left the federation", f"to come back: {home.start_line}")
         adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
