@@ -34,3 +34,9 @@ def test_what_doctor_finds(federation: Federation) -> None:
     bob.stop()
     assert bob.run("doctor").code == 1
     assert "start it: collective" in checks(bob, "coordinator")[0]["mend"]
+
+
+def test_doctor_reads_the_configuration_of_a_home_that_never_ran(federation: Federation) -> None:
+    alice = federation.found("alice")
+    (alice.path / "config.json").write_text('{"coordinator": {"lisen": ":8001"}}')
+    assert "lisen" in alice.run("doctor").err

@@ -112,6 +112,9 @@ def test_variables_alone_found_a_home(tmp_path: Path, running: list[subprocess.P
 def test_clients_on_other_machines(alice: Home, tmp_path: Path) -> None:
     """An administrator's does what he does at the coordinator; another looks; a code is good for one machine."""
     admin = enrolled(alice, tmp_path, "desk", "--admin")
+    (noted,) = (one for one in alice.ok("audit", "--json").json["entries"] if one.get("name") == "desk")
+    assert noted["event"] == "CreateToken"
+    assert "admin" in noted["capabilities"]
     admin.ok("datastore", "create", "/media")
     admin.ok("mkdir", "/media/films")
     assert admin.ok("federation", "invite", "create", "--datastores", "/media", "--json").json["code"]

@@ -237,7 +237,7 @@ def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_pa
     try:
         again.start()
         if lost.endswith("for a while"):
-            wait_for(lambda: "chunks/ and any pages-*" in again.run("status").out, "the advice for an old disk")
+            wait_for(lambda: "as pages-alice.media.collective" in again.run("status").out, "the advice for an old disk")
             assert again.stop() == 0
             subprocess.run("rsync -a disk/chunks disk/pages-* new/", shell=True, check=True, cwd=tmp_path)
             again.start()

@@ -101,6 +101,11 @@ def test_a_destination_in_the_sources_datastore_is_written_in_any_form(alice: Ho
     alice.ok("mv", "/films/a", f"/films/b{BOBS}")
 
 
+def test_df_tells_two_datastores_at_one_path_apart(alice: Home, folder: str) -> None:
+    paths = [line.split()[0] for line in alice.ok("df").out.splitlines() if line.startswith("/media")]
+    assert len(set(paths)) == len(paths) > 1
+
+
 def test_rights_are_granted_explained_and_revoked_at_the_owner_named(alice: Home, folder: str) -> None:
     carol = "carol@media.collective"
 

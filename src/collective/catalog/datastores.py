@@ -190,7 +190,8 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
     if store.owner == writer.own_domain:
         hint = "move it away first"
         if existing.is_directory:
-            hint = f"move it away, or make it one: collective datastore create {quote(path_text(path))} --from-folder"
+            command = f"collective datastore create {quote(path_text(path))} --from-folder"
+            hint = f"move it away, or choose another path; to make that folder itself a DataStore: {command}"
     what = "a folder" if existing.is_directory else "a file"
     raise Conflict(f"{path_text(path)} is {what} of {path_text(writer.reader.tree.shown_path(store))} already", hint)
 

@@ -54,6 +54,7 @@ def _run_checks(home: Home) -> list[Check]:
         paths = call(home, control_pb2.ShowPathsRequest(), control_pb2.ShowPathsReply, need_running=True)
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
+        home.config()  # a fault in it would keep the coordinator from starting
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
         return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
     own = f"{EMBEDDED_NODE}@"  # the disks of the other nodes are on other machines

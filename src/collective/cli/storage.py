@@ -143,7 +143,8 @@ def df() -> None:
     """Show what is used and free: this home's disks, each DataStore, and what homes store for each other."""
     home = current_folder()
     document = ask_report(home)
-    stores = [_store_dict(info) for info in list_datastores(home, with_counts=True)]
+    listed = list_datastores(home, with_counts=True)
+    stores = [_store_dict(info) for info in listed]
     returning = document.get("returning_space")
     nodes = [node for node in document["nodes"] if node["answers"]]
     shared = document.get("pledges")  # a coordinator of an older version says nothing of them
@@ -155,11 +156,11 @@ def df() -> None:
     _table(rows)
     say()
     rows = [("DataStore", "files", "earlier", "quota")]
-    for store in stores:
+    for info, store in zip(listed, stores, strict=True):
         files, earlier = store["size_bytes"], max(0, store["stored_bytes"] - store["size_bytes"])
         used = (format_size(files), format_size(earlier)) if store["readable"] else ("-", "-")
         quota = format_size(store["quota_bytes"]) if store["quota_bytes"] else "-"
-        rows.append((shown_name(store["path"].encode()), *used, quota))
+        rows.append((shown_name(info.shown_path or info.path), *used, quota))
     _table(rows)
     say_lines([*pledge_lines(shared), *returning_lines(returning)])
 

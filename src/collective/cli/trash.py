@@ -139,8 +139,8 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     if not reply.waits_for or dry_run:
         done = "Would give up" if dry_run else "Gave up"
         say(
-            f"{done} {format_count(reply.contents, 'file')}: {format_size(reply.size_bytes)} come back at each home"
-            " that holds them, within a day (`collective df`)"
+            f"{done} {format_count(reply.contents, 'file')}: up to {format_size(reply.size_bytes)} come back at each"
+            " home that holds them, within a day (`collective df`)"
         )
     note(*reply.waits_for)
     if reply.waits_for and not dry_run:

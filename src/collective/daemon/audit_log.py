@@ -56,6 +56,7 @@ SHOWN_FIELDS = (
     "member_domain",
     "successor",
     "name",
+    "capabilities",
     "for_domain",
     "reason",
     "really",
@@ -266,7 +267,8 @@ class _Auditor:
     path_of: Callable[[bytes, bytes], str]
 
     async def change(self, name: str, handler: Handler, caller: Caller, request: Message) -> Any:
-        fields = [*request.ListFields(), *(request.limits.ListFields() if hasattr(request, "limits") else ())]
+        parts = [request, *(getattr(request, name) for name in ("limits", "component") if hasattr(request, name))]
+        fields = [field for part in parts for field in part.ListFields()]
         about = {field.name: _plain(value) for field, value in fields if field.name in SHOWN_FIELDS}
         if "path" in about:
             about["path"] = str(about["path"]).removesuffix(f"@{self.own}")
@@ -337,7 +339,9 @@ def _plain(value: object) -> object:
         return value.decode(errors="replace")
     if isinstance(value, str | bool | int):
         return value
-    return [feed_pb2.Right.Name(right).lower() for right in value if right in feed_pb2.Right.values()]  # type: ignore[attr-defined]
+    items: list[Any] = [*value]  # type: ignore[misc]  # a repeated field: capabilities, or rights
+    names = [one for one in items if isinstance(one, str)]
+    return names or [feed_pb2.Right.Name(right).lower() for right in items if right in feed_pb2.Right.values()]
 
 
 @dataclass(frozen=True)

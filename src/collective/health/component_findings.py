@@ -434,7 +434,7 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             f" known: {named}",
             "if a storage node is off, start it;"
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
-            " and any pages-* over with `rsync -a` while the node is stopped;"
+            f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " else put them again from where they came, or remove them; what is left of them is still readable",
             "files-lost",
         )
