@@ -160,10 +160,10 @@ class Life:
     def check_owners(self) -> None:
         def missing(name):
             rows = self.members[name].ok("datastore", "list", "--json").json["datastores"]
-            known = {(row["path"], row["owner"].partition("@")[0]) for row in rows}
+            known = {(row["path"], row["owner"].partition("@")[0]) for row in rows if row["readable"]}
             return {(one.path, one.owner) for one in self.stores if one.is_shared or one.owner == name} - known
 
-        eventually(lambda: {name: lack for name in self.members if (lack := missing(name))}, "all to know the owners")
+        eventually(lambda: {name: lack for name in self.members if (lack := missing(name))}, "all to have the keys")
 
     def write(self, stores: list[Store]) -> None:
         for store in stores:
