@@ -14,7 +14,7 @@ from collective.catalog.entries.entry import key_name_of, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
-from collective.catalog.state.stores import note_joined
+from collective.catalog.state.stores import note_change, note_joined
 from collective.core.errors import Corrupt
 from collective.identity import is_wrapping_key, unwrap_key, wrap_key
 from collective.wire import feed_pb2
@@ -26,6 +26,7 @@ def keep_key(writer: FeedWriter, store_id: bytes, key: bytes) -> bytes:
     with writer.database.change():
         writer.database.execute("INSERT OR IGNORE INTO keys VALUES (?, ?, ?)", name, store_id, key)
         note_joined(writer.database)
+        note_change(writer.database)  # a DataStore may be readable now, although no entry waited for the key
     return name
 
 
