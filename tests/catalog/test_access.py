@@ -9,7 +9,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put, tree
 
 from collective.catalog import Inline, datastores, maintenance
 from collective.catalog.permissions import judge
-from collective.catalog.rights import check_may_share, revoke
+from collective.catalog.rights import Revocation, check_may_share, revoke
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
 from collective.wire import control_pb2, feed_pb2
@@ -463,3 +463,32 @@ def test_a_clock_in_the_past_gives_no_new_key_for_an_expired_grant(federation: T
     clock.jump(-2000)
     federation.sync()
     assert bob.reader.store_key(alice.reader.datastores()[0].key_name) is None
+
+
+def test_a_key_that_no_entry_waits_for_counts_as_a_change(federation: TestFederation) -> None:
+    """Mounts look at DataStores and rights again only after a change."""
+    alice, bob, subject = federation.catalogs["alice"], federation.add("bob"), f"bob@{FEDERATION}"
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], subject)
+    federation.sync()
+    revoke(alice.writer, b"/media", [], subject, now=federation.clock.wall())
+    federation.sync()
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], subject)
+    datastores.maintain(alice.writer, federation.clock.wall())
+    federation.pull(alice, bob)
+    assert not bob.reader.store(store).readable
+    before = bob.reader.change_counter()
+    datastores.maintain(bob.writer, federation.clock.wall())
+    assert bob.reader.store(store).readable
+    assert bob.reader.change_counter() > before
+
+
+def test_a_right_that_lapses_with_its_giver_is_not_said_to_be_kept(federation: TestFederation) -> None:
+    alice, everybody = federation.catalogs["alice"], f"*@{FEDERATION}"
+    federation.add("bob")
+    federation.add("carol")
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.SHARE], everybody)
+    giver = f"coord@bob.{FEDERATION}"
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"carol@{FEDERATION}", granted_by=giver)
+    assert not Revocation(alice.own_domain, b"/media", [], everybody).notes(alice.reader, federation.clock.wall())

@@ -131,6 +131,24 @@ def test_a_reader_whom_the_adopter_revokes_cannot_fetch_from_the_old_datastore(w
     assert all(home.reader.may_read_here(world.old.feed_id, now) for home in (adopter, other))
 
 
+def test_a_revocation_counts_through_a_chain_of_adoptions(world: World) -> None:
+    dave, now = f"dave@{FEDERATION}", world.federation.clock.wall()
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], dave)
+    datastores.grant(world.alice.writer, b"/media", EVERY_RIGHT, f"carol@{FEDERATION}")
+    world.federation.sync()
+    world.remove_alice()
+    first = world.adopt(world.bob)
+    world.erin.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
+    world.federation.catalogs.pop("bob")
+    world.federation.sync()
+    list(adopt_datastore(world.carol.writer, world.carol.reader.store(first.feed_id), b"/media", now))
+    world.federation.sync()
+    assert all(world.dave.reader.may_read_here(store.feed_id, now) for store in (world.old, first))
+    revoke(world.carol.writer, b"/media", [], dave, now=now)
+    world.federation.sync()
+    assert not any(world.dave.reader.may_read_here(store.feed_id, now) for store in (world.old, first))
+
+
 def test_an_interrupted_adoption_goes_on(world: World) -> None:
     before = without_numbers(tree_of(world.carol))
     world.remove_alice()

@@ -78,36 +78,43 @@ class Revocation:
                 f"{pattern} was granted nothing like that in {path_text(self.path)}",
                 "`collective datastore show` lists the grants of a DataStore",
             )
-        for _, reason in self._kept(reader, withdrawn, changes, now) if is_checked else ():
-            raise Refused(f"{pattern} would keep that right: {reason}", "take that grant back first")
+        if is_checked:
+            for _, reason in self._kept(reader, withdrawn, self._left(reader, withdrawn, changes), now):
+                raise Refused(f"{pattern} would keep that right: {reason}", "take that grant back first")
         return withdrawn, changes
 
     def notes(self, reader: Reader, now: float) -> list[str]:
-        """Who keeps a right by another grant when a pattern loses it, a member what was passed on to it, or a reader
-        of an adopted DataStore. Ask before the revocation. Raises: as `plan`."""
+        """Who keeps access by another grant, also by one of a removed member whose DataStore was adopted. Call it
+        before the revocation. Raises: as `plan`."""
         withdrawn, changes = self.plan(reader, now)
-        kept = self._kept(reader, withdrawn, changes, now)
+        left = self._left(reader, withdrawn, changes)
+        lapsed = _lapsed_shares(reader, self.owner, left, now)
+        kept = self._kept(reader, withdrawn, [grant for grant in left if grant not in lapsed], now)
         notes = [f"{member_identity(domain)} keeps a right by another grant: {reason}" for domain, reason in kept]
-        for grant, store in product(withdrawn, reader.datastores()):
-            is_read = feed_pb2.READ in grant.rights and (not self.rights or feed_pb2.READ in self.rights)
-            old = reader.find_store(store.adopts) if store.owner == self.owner else None
-            if not (is_read and old and path_covers(grant.path, store.path)):
-                continue
-            if not reader.could_adopt(self.owner, old, feed_pb2.DELETE):
-                notes.append(
-                    f"whoever {member_identity(old.owner)} let read can still fetch what {path_text(store.path)} had"
-                    " before its adoption, from other homes that hold copies"
-                )
+        is_read = not self.rights or feed_pb2.READ in self.rights
+        paths = [grant.path for grant in withdrawn if is_read and feed_pb2.READ in grant.rights]
+        for old in (store for store in reader.datastores() if store.is_orphaned):
+            deciding = reader.successors(old, feed_pb2.READ, feed_pb2.DELETE)
+            notes += [
+                f"whoever {member_identity(old.owner)} let read can still fetch what {path_text(new.path)} had before"
+                " its adoption, from other homes that hold copies"
+                for new in reader.successors(old, feed_pb2.READ)
+                if new.owner == self.owner and new not in deciding and any(path_covers(at, new.path) for at in paths)
+            ]
         return list(dict.fromkeys(notes))
 
+    def _left(
+        self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], changes: Sequence[GrantChange]
+    ) -> list[feed_pb2.Grant]:
+        """The owner's grants after the changes."""
+        gone, grants = {grant.id for grant in withdrawn}, (*reader.grants_of(self.owner), *changes)
+        return [one for one in grants if isinstance(one, feed_pb2.Grant) and one.id not in gone]
+
     def _kept(
-        self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], changes: Sequence[GrantChange], now: float
+        self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], left: Sequence[feed_pb2.Grant], now: float
     ) -> Iterator[tuple[str, str]]:
-        """Each member that would keep a withdrawn right, with the grant that gives it."""
-        gone, pattern = {grant.id for grant in withdrawn}, parse_pattern(self.subject)
-        grants = (*reader.grants_of(self.owner), *changes)
-        left = [one for one in grants if isinstance(one, feed_pb2.Grant) and one.id not in gone]
-        is_pattern = "*" in self.subject
+        """Each member that would keep a withdrawn right, with the grant among those `left` that gives it."""
+        pattern, is_pattern = parse_pattern(self.subject), "*" in self.subject
         domains = sorted(reader.active_members().keys() - {self.owner}) if is_pattern else [member_domain(str(pattern))]
         for grant, store, domain in product(withdrawn, reader.datastores(), domains):
             if store.owner != self.owner or not path_covers(grant.path, store.path):
@@ -174,7 +181,7 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
     changes: list[GrantChange] = []
     grants = writer.reader.grants_of(writer.own_domain)
     ends = {grant.valid_until_milliseconds for grant in grants} - {0}
-    lapsed = cache(lambda at: _lapsed_shares(writer, grants, at))
+    lapsed = cache(lambda at: _lapsed_shares(writer.reader, writer.own_domain, grants, at))
     # all are judged before one is changed
     last_ends = [
         (grant, max((end for end in ends if grant not in lapsed(end / 1000 - 1)), default=0)) for grant in lapsed(now)
@@ -190,27 +197,27 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
     return bool(changes)
 
 
-def _lapsed_shares(writer: FeedWriter, grants: Sequence[feed_pb2.Grant], now: float) -> list[feed_pb2.Grant]:
+def _lapsed_shares(reader: Reader, owner: str, grants: Sequence[feed_pb2.Grant], now: float) -> list[feed_pb2.Grant]:
     """Passed-on grants that no chain of givers connects with the owner's own grants, such as one that a member gave
     itself."""
-    lapsed = {
-        one.id: one for one in grants if one.granted_by and parse_address(one.granted_by).domain != writer.own_domain
-    }
+    lapsed = {one.id: one for one in grants if one.granted_by and parse_address(one.granted_by).domain != owner}
     valid = [one for one in grants if one.id not in lapsed]
-    while found := [one for one in lapsed.values() if _may_pass_on(writer, valid, one, now)]:
+    while found := [one for one in lapsed.values() if _may_pass_on(reader, owner, valid, one, now)]:
         valid += [lapsed.pop(one.id) for one in found]
     return list(lapsed.values())
 
 
-def _may_pass_on(writer: FeedWriter, valid: Sequence[feed_pb2.Grant], grant: feed_pb2.Grant, now: float) -> bool:
+def _may_pass_on(
+    reader: Reader, owner: str, valid: Sequence[feed_pb2.Grant], grant: feed_pb2.Grant, now: float
+) -> bool:
     """Whether the giver of a grant has SHARE and its rights, where that counts, by the `valid` grants."""
     giver = parse_address(grant.granted_by)
-    store = next((one for one in writer.reader.own_datastores() if one.feed_id == grant.feed_id), None)
-    if store is None or giver.domain in writer.reader.removed_members():
+    store = reader.find_store(grant.feed_id)
+    if store is None or store.owner != owner or giver.domain in reader.removed_members():
         return False
-    folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path) if grant.sealed_sub_path else b""
+    folder = reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path) if grant.sealed_sub_path else b""
     return all(
-        writer.reader.judge(valid, giver, right, store, folder or b"", now=now).allowed
+        reader.judge(valid, giver, right, store, folder or b"", now=now).allowed
         for right in (feed_pb2.SHARE, *grant.rights)
     )
 

@@ -245,8 +245,8 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
             yield Finding(
                 "warning",
                 f"{domain} left; copies of your files lie there and cannot be reached: {count}",
-                f"it comes back by `coordinator --come-back` there; if it is not to: collective federation remove"
-                f" {domain}, and others get its copies",
+                "it comes back with `--come-back` added to its start command; if it is not to:"
+                f" collective federation remove {domain}, and others get its copies",
                 "member-left",
                 domain,
             )

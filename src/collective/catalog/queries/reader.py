@@ -344,12 +344,23 @@ class Reader:
         verdict = self.may(subject, feed_pb2.READ, store_id, now=now)
         if not verdict.allowed or not (old := self.store(store_id)).is_orphaned:
             return verdict
-        adoptions = [new for new in self.datastores() if new.adopts == store_id and new.adopted_whole]
-        deciding = [new for new in adoptions if new.owner == self.own_domain] or [
-            new for new in adoptions if self.could_adopt(new.owner, old, feed_pb2.DELETE)
-        ]
+        deciding = [new for new in self.successors(old, feed_pb2.READ) if new.owner == self.own_domain]
+        deciding = deciding or self.successors(old, feed_pb2.READ, feed_pb2.DELETE)
         verdicts = [self.may(subject, feed_pb2.READ, new.feed_id, now=now) for new in deciding]
         return max(verdicts, key=lambda one: one.allowed, default=verdict)
+
+    def successors(self, old: DataStore, *rights: int) -> list[DataStore]:
+        """The active members' DataStores that have adopted a removed member's, also by way of other removed members, if
+        each adopter had these rights."""
+        chain = [old]
+        for adopted in chain:  # it grows
+            chain += [
+                new
+                for new in (self.datastores() if adopted.is_orphaned else ())
+                if new.adopts == adopted.feed_id and new.adopted_whole and new.feed_id != old.feed_id
+                if all(self._was_granted(new.owner, adopted, right) for right in rights)
+            ]
+        return [new for new in chain[1:] if not new.is_orphaned]
 
     def may_follow(self, domain: str, store: DataStore, now: float) -> bool:
         """Whether a member owns, hosts or may read a DataStore."""
