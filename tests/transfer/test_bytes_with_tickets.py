@@ -55,7 +55,7 @@ async def test_what_comes_with_a_ticket(size_bytes: int, asked: dict[str, bool],
         return [(b"hashes", b"sealed")] * len(wanted)
 
     reader = SimpleNamespace(
-        may=lambda *arguments, now: Verdict(True, ""),
+        may_fetch=lambda *arguments: Verdict(True, ""),
         holders=lambda *version: [ALICE],
         layout=lambda *version: layout,
         page=lambda name: page,

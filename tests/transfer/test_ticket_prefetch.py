@@ -127,7 +127,7 @@ def service(*, may: bool, pages: int = 1, size_bytes: int = 0, old_node: bool = 
         datastores=list,
         held_layouts=lambda store, versions: {id_: layout(id_) for id_ in versions if id_ not in (b"gone", b"partly")},
         pages=lambda names: {},
-        may=lambda *arguments, now: Verdict(may, ""),
+        may_fetch=lambda *arguments: Verdict(may, ""),
         is_public_snapshot_for=lambda *version: False,
         holders=lambda store, version: [],
         partial_holders=lambda store, version: [ALICE] if version == b"partly" else [],
