@@ -96,8 +96,8 @@ class Revocation:
         for old in (store for store in reader.datastores() if store.is_orphaned):
             deciding = reader.successors(old, feed_pb2.READ, feed_pb2.DELETE)
             notes += [
-                f"whoever {member_identity(old.owner)} let read can still fetch what {path_text(new.path)} had before"
-                " its adoption, from other homes that hold copies"
+                f"members with a read grant of {member_identity(old.owner)} can still fetch what {path_text(new.path)}"
+                " had before its adoption, from other homes that hold copies"
                 for new in reader.successors(old, feed_pb2.READ)
                 if new.owner == self.owner and new not in deciding and any(path_covers(at, new.path) for at in paths)
             ]

@@ -55,7 +55,7 @@ from collective.wire import control_pb2
 FILES_AT_ONCE = 8  # large files, or batches of small ones
 BATCH_FILES = 64  # small files; one batch is encrypted while another is sent
 SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: there may be thousands more
-LONG_WAIT_SECONDS = 5.0  # for a second copy; then the user is told what the command waits for
+LONG_WAIT_SECONDS = 5.0  # for a second copy; then the command says what it waits for
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
 
