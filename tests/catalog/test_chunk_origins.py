@@ -6,12 +6,13 @@ import pytest
 from support.catalogs import TestFederation, operation_id, put_versions
 
 from collective.catalog import Catalog, datastores, holdings
+from collective.catalog.adopted_datastores import adopt_datastore
 from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.rights import revoke
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2
 
-ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
+ALICE, BOB, CAROL, DAVE, ERIN = (f"{name}.media.collective" for name in ("alice", "bob", "carol", "dave", "erin"))
 
 
 def chunks_of(catalog: Catalog, store_id: bytes, version_id: bytes) -> set[bytes]:
@@ -61,7 +62,11 @@ def test_what_a_removed_member_left_goes_on_in_the_hands_of_another(federation: 
     """With the same chunks, in a DataStore of his own."""
     alice = federation.catalogs["alice"]
     bob, carol = federation.add("bob"), federation.add("carol")
+    for name in ("dave", "erin"):
+        federation.add(name)
     store = datastores.create_datastore(bob.writer, b"/media", 0, 2, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ, feed_pb2.DELETE], "carol@media.collective")
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "dave@media.collective")
     federation.sync()
     versions = put_versions(bob, store, 1, [BOB, ALICE])
     film = chunks_of(bob, store, versions[0])
@@ -77,3 +82,15 @@ def test_what_a_removed_member_left_goes_on_in_the_hands_of_another(federation: 
     removal = feed_pb2.RemoveMember(member_domain=BOB)
     alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
     assert foreign(origins, CAROL, theirs, film, set()) == set()
+    assert foreign(origins, ERIN, theirs, film, set()) == film, "she could never read it"
+    del federation.catalogs["bob"]
+    federation.sync()
+    now = federation.clock.wall()
+    list(adopt_datastore(carol.writer, carol.reader.store(store), b"/media", now))
+    datastores.grant(carol.writer, b"/media", [feed_pb2.READ], "erin@media.collective")
+    federation.sync()
+    assert [foreign(origins, member, theirs, film, set()) for member in (DAVE, ERIN)] == [set(), set()]
+    for name in ("dave", "erin"):
+        revoke(carol.writer, b"/media", [], f"{name}@media.collective", now=now)
+    federation.sync()
+    assert [foreign(origins, member, theirs, film, set()) for member in (DAVE, ERIN)] == [film, film]

@@ -1,8 +1,9 @@
 """Which chunks a member may refer to in a new version without sending them.
 
 A member that refers to a chunk stored here can get a copy of it. So it must have access already: it sent the chunk,
-proves that it has it, may read the same DataStore, or owns the DataStore that lists the chunk. Keys differ by
-DataStore, so an honest home refers to no other chunk. A chunk belongs to the first DataStore that listed it here.
+proves that it has it, may read the same DataStore or one that adopted it, or owns the DataStore that lists the chunk.
+Keys differ by DataStore, so an honest home refers to no other chunk. A chunk belongs to the first DataStore that listed
+it here.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import threading
 from collections.abc import Container, Iterable
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.core.address import FederatedAddress
 from collective.wire import feed_pb2
 
 VERSIONS_AT_ONCE = 64  # films have thousands of chunks each
@@ -85,11 +87,30 @@ class ChunkOrigins:
         reader = self._writer.reader
         if origin == store_id:
             return reader.may_read(member, store_id, now)
-        owners = {store.feed_id: store.owner for store in reader.datastores()}
-        if owners.get(origin) == member:
-            return True  # the member made one of its folders a DataStore
-        # the adopter of a removed member's DataStore keeps using its chunks
-        return owners.get(origin) not in reader.active_members()
+        source = reader.find_store(origin)
+        if source is None or source.owner == member:
+            return True  # the member made one of its folders a DataStore; the outer one may be deleted since
+        if not source.is_orphaned:
+            return False
+        return self._may_fetch(member, origin, now) or source.owner in self._adopted_from(member, now)
+
+    def _may_fetch(self, member: str, store_id: bytes, now: float) -> bool:
+        return self._writer.reader.may_fetch(FederatedAddress("coord", member), store_id, now).allowed
+
+    def _adopted_from(self, member: str, now: float) -> set[str]:
+        """The removed members whose chunks lie in adopted DataStores that a member may read. An adoption by a reader
+        who was revoked does not count."""
+        reader, owners = self._writer.reader, set[str]()
+        for new in reader.datastores():
+            if new.is_orphaned or not new.adopts or not reader.may_read(member, new.feed_id, now):
+                continue
+            if new.owner == self._writer.own_domain or self._may_fetch(new.owner, new.adopts, now):
+                chain, old = set[str](), reader.find_store(new.adopts)
+                while old is not None and old.is_orphaned and old.owner not in chain:
+                    chain.add(old.owner)
+                    old = reader.find_store(old.adopts)
+                owners |= chain
+        return owners
 
 
 def _key(chunk_id: bytes) -> int:
