@@ -123,8 +123,13 @@ def test_a_reader_whom_the_adopter_revokes_cannot_fetch_from_the_old_datastore(w
         return [home.reader.may_fetch(reader, world.old.feed_id, now).allowed for home in homes]
 
     assert is_served() == [True] * 3
-    notes = Revocation(adopter.own_domain, b"/media", [], dave).notes(adopter.reader, now)
-    assert ("can still fetch" in str(notes)) != had_delete
+    revocation = Revocation(adopter.own_domain, b"/media", [], dave)
+    assert ("from carol@media.collective, until" in str(revocation.notes(adopter.reader, now))) == had_delete
+    updated = world.carol.reader.active_members()[CAROL].record
+    updated.chunk_format = 1
+    world.carol.writer.publish(updated)
+    world.federation.sync()
+    assert ("can still fetch" in str(revocation.notes(adopter.reader, now))) != had_delete
     revoke(adopter.writer, b"/media", [], dave, now=now)
     world.federation.sync()
     assert is_served() == [False, not had_delete, not had_delete]

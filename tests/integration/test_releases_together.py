@@ -131,3 +131,30 @@ def test_a_node_is_upgraded_before_a_coordinator_whose_ports_are_apart(federatio
     (tmp_path / "film").write_bytes(FILM)
     alice.ok("put", tmp_path / "film", "/media/film")
     reads(alice, "/media/film", FILM, tmp_path / "back")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_adopter_fetches_from_a_release_that_may_not_read(
+    federation: Federation, tmp_path: Path, release: str
+) -> None:
+    """Its home sends only files that it can list. It also goes on serving a reader whom the adopter revokes."""
+    alice = federation.found("alice")
+    alice.start("--pledge", "0")
+    bob = federation.join("bob")
+    bob.start()
+    federation.join("carol", prefix=prefix(release, tmp_path / "release"), http=release != RELEASES[0]).start()
+    federation.connected()
+    (tmp_path / "film").write_bytes(FILM)
+    bob.ok("datastore", "create", "/photos", "--replicas", "2")
+    bob.ok("datastore", "grant", "/photos", "read,delete", "alice@media.collective")
+    bob.ok("put", tmp_path / "film", "/photos/film", "--level", "two")
+    federation.connected()
+    bob.kill()
+    alice.ok("federation", "remove", "bob", "--now")
+    alice.ok("datastore", "adopt", "/photos")
+    wait_for(lambda: copies(alice) == {"2": 1}, "the film to have two copies again")
+    alice.ok("datastore", "grant", "/photos", "read", "carol@media.collective")
+    said = alice.ok("datastore", "revoke", "/photos", "carol@media.collective")
+    assert "from carol@media.collective, until Collective is updated there" in said.out + said.err

@@ -117,7 +117,7 @@ class RemovalService:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path_before.decode(errors="replace")
-            if store.owner == domain:
+            if store.owner == domain and not store.is_deleted:
                 yield from (f"{path}: {line}" for line in self._left_behind(store, others))
             if store.owner == self.catalog.own_domain or (not store.is_deleted and store.owner in {domain, *others}):
                 yield from (f"{path}: {line}" for line in self._last_copies(store, domain, others, unconfirmed))
@@ -155,7 +155,7 @@ class RemovalService:
 
     def _left_behind(self, store: DataStore, others: Set[str]) -> Iterator[str]:
         """What becomes of a DataStore when its owner is removed."""
-        if store.is_deleted or key_recipients(self.catalog.reader, store) & others:
+        if key_recipients(self.catalog.reader, store) & others:
             yield "nothing changes in it any more; what others hold of it stays with them"
         else:
             yield (

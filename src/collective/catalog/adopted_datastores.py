@@ -11,6 +11,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import chain
 from shlex import quote
 
@@ -229,9 +230,13 @@ class TreeCopier:
     new: DataStore
     operations: list[feed_pb2.TreeOperation] = field(default_factory=list)
     layouts: dict[bytes, feed_pb2.Layout] = field(default_factory=dict)
-    nowhere: list[bytes] = field(default_factory=list)  # versions that no member has
+    lost: list[bytes] = field(default_factory=list)  # versions that no member has, or is sure to send here
     size_bytes: int = 0
     linked: set[int] = field(default_factory=set)  # files with several names that `operations` create
+
+    @cached_property
+    def _outdated(self) -> set[str]:
+        return self.writer.reader.outdated_members()
 
     def all(self) -> Iterator[None]:
         page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name"
@@ -334,8 +339,8 @@ class TreeCopier:
         layout = reader.committed_layout(self.old.feed_id, version_id)
         holders = reader.holders(self.old.feed_id, version_id)
         holders.sort(key=lambda domain: domain != own)
-        if not holders:
-            self.nowhere.append(version_id)
+        if not holders or holders[0] in self._outdated:  # this home may have to fetch it (chunk_repair)
+            self.lost.append(version_id)
         layout.members[:] = list(dict.fromkeys([*holders, own]))
         self.layouts[version_id] = layout
 
@@ -375,9 +380,9 @@ class TreeCopier:
             return
         layouts = list(self.layouts.values())
         self.writer.append_store(self.new.feed_id, feed_pb2.StorePublic(layouts=layouts), operations=self.operations)
-        if self.nowhere:
-            lose(self.writer, [(self.new.feed_id, version) for version in self.nowhere])
-        self.operations, self.nowhere, self.size_bytes = [], [], 0
+        if self.lost:
+            lose(self.writer, [(self.new.feed_id, version) for version in self.lost])
+        self.operations, self.lost, self.size_bytes = [], [], 0
         self.layouts.clear()
         self.linked.clear()
 

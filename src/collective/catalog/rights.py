@@ -19,6 +19,7 @@ from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised
 from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -95,12 +96,22 @@ class Revocation:
         paths = [grant.path for grant in withdrawn if is_read and feed_pb2.READ in grant.rights]
         for old in (store for store in reader.datastores() if store.is_orphaned):
             deciding = reader.successors(old, feed_pb2.READ, feed_pb2.DELETE)
-            notes += [
-                f"members with a read grant of {member_identity(old.owner)} can still fetch what {path_text(new.path)}"
-                " had before its adoption, from other homes that hold copies"
-                for new in reader.successors(old, feed_pb2.READ)
-                if new.owner == self.owner and new not in deciding and any(path_covers(at, new.path) for at in paths)
-            ]
+            outdated = sorted(reader.outdated_members())
+            totals = copy_totals(reader, "domain", store_id=old.feed_id)
+            serving = ", ".join(member_identity(one) for one in outdated if one in totals and totals[one].held)
+            for new in reader.successors(old, feed_pb2.READ):
+                if new.owner != self.owner or not any(path_covers(at, new.path) for at in paths):
+                    continue
+                if new not in deciding or serving:
+                    where = (
+                        f"{serving}, until Collective is updated there"
+                        if new in deciding
+                        else "other homes that hold copies"
+                    )
+                    notes.append(
+                        f"members with a read grant of {member_identity(old.owner)} can still fetch what"
+                        f" {path_text(new.path)} had before its adoption, from {where}"
+                    )
         return list(dict.fromkeys(notes))
 
     def _left(

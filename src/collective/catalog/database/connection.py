@@ -421,7 +421,8 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
         raise database_error(error, path) from error
     if version < SCHEMA_VERSION:
         connection.close()
-        raise NotUpgraded(f"{path} has schema {version}, this version reads {SCHEMA_VERSION}", "start the coordinator")
+        hint = "start the coordinator; if the one from before the upgrade still runs, restart it"
+        raise NotUpgraded(f"{path} has schema {version}, this version reads {SCHEMA_VERSION}", hint)
     if version > SCHEMA_VERSION and not _understood(connection):
         connection.close()
         raise Misconfigured(

@@ -153,6 +153,11 @@ class Reader:
         """As `own_member_record`, of any member."""
         return feed_pb2.Card.FromString(self.database.value("SELECT card FROM cards WHERE domain = ?", domain) or b"")
 
+    def outdated_members(self) -> set[str]:
+        """The other active members whose record is of version 0.1.0."""
+        members = self.active_members().values()
+        return {one.domain for one in members if one.record is not None and not one.is_current} - {self.own_domain}
+
     def chunk_format_of_all(self) -> int:
         """The newest chunk format that every member reads. Any of them may be granted READ later."""
         return min((member.chunk_format for member in self.active_members().values()), default=AES_GCM)

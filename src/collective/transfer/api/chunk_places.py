@@ -58,13 +58,14 @@ class ChunkPlaces:
     def _members(self, version: VersionReference, layout: feed_pb2.Layout) -> list[control_pb2.CopyAtMember]:
         key = version.store_id, version.version_id
         whole, placed = self.catalog.reader.holders(*key), self.catalog.reader.placed_members(*key)
-        own = self.catalog.own_domain
+        own, adopted = self.catalog.own_domain, self.catalog.reader.store(version.store_id).adopts
+        is_adopted = self.catalog.reader.has_version(adopted, version.version_id)  # then its first member only held it
         return [
             control_pb2.CopyAtMember(
                 member=domain,
                 whole=domain in whole,
                 placed=domain in placed,
-                wrote=domain in layout.members[:1],
+                wrote=domain in layout.members[:1] and not is_adopted,
                 answers=domain == own or domain in self.present,
             )
             for domain in dict.fromkeys([*placed, *whole])

@@ -19,7 +19,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from weakref import WeakValueDictionary
 
-from collective.catalog import Catalog, holdings
+from collective.catalog import Catalog, Reader, holdings
+from collective.catalog.feeds.store_keys import key_recipients
+from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.recovery import missing_pages
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
@@ -88,6 +90,19 @@ async def fetch_and_hold(
     return whole
 
 
+def _old_holders_without_key(reader: Reader) -> set[str]:
+    """Holders of this home's adopted DataStores that run version 0.1.0 and may not read them. Such a home can stand as
+    a version's writer, but sends only what its own tree lists, and it has no tree."""
+    old = reader.outdated_members()
+    return {
+        holder
+        for store in (reader.own_datastores() if old else ())
+        if store.adopts
+        for holder in old.intersection(copy_totals(reader, "domain", store_id=store.feed_id))
+        if holder not in key_recipients(reader, store)
+    }
+
+
 @dataclass
 class ChunkRepair:
     """Fetches the versions that the `LossDetector` has found missing. It deletes nothing."""
@@ -137,7 +152,8 @@ class ChunkRepair:
         """Count the queues in the catalogue: adoption, page recovery and placement add lost versions too."""
         state, began = (self.catalog.reader.change_counter(), frozenset(self.away)), self.catalog.clock.monotonic()
         if state != self._counted_at and self._count_pause.is_over(now):
-            self._silent = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
+            reader = self.catalog.reader
+            self._silent = members_with_only_silent_nodes(reader).union(self.away, _old_holders_without_key(reader))
             self._queue_lengths = await asyncio.to_thread(
                 holdings.count_lost_by_holder, self.catalog.writer, self._silent
             )
