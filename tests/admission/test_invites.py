@@ -548,6 +548,9 @@ async def test_a_deputy_takes_over_again_after_an_older_backup_was_restored(worl
     bob = world.federation.add("bob")
     world.alice.writer.publish_root(deputy_for(world.alice.writer, bob.own_domain))
     world.federation.sync()
+    with pytest.raises(Refused) as before:
+        check_holds_root(bob)
+    assert "has left or is gone: collective federation take-over" in before.value.hint
     take_over(bob.writer, root_key_of(bob.writer))
     bob = world.federation.restart("bob")
     answers = AsyncMock(return_value=True)

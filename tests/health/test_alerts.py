@@ -135,3 +135,20 @@ def test_the_problems_of_a_disk_are_not_over_because_it_died(subject: str) -> No
     down = Finding("error", "it does not answer", "", "node-down", subject)
     assert [due.over for due in live(state, [(1, [broken]), (1, [down])])] == [(), ()]
     assert live(state, [(1, [])]) == [DueAlerts((), (broken, down))]
+
+
+@pytest.mark.parametrize(
+    ("first", "graver"),
+    [
+        (("member-node-down", f"node-02@{BOB}"), ("member-down", BOB)),
+        (("member-slow", BOB), ("member-down", BOB)),
+        (("member-down", BOB), ("member-left", BOB)),
+        (("copies-away", "/media"), ("unreadable", "/media")),
+        (("files-repaired", ""), ("files-lost", "")),
+    ],
+)
+def test_a_problem_is_not_over_because_it_got_worse(first: tuple[str, str], graver: tuple[str, str]) -> None:
+    state, before, after = AlertState(), Finding("warning", "", "", *first), Finding("warning", "", "", *graver)
+    assert [due.over for due in live(state, [(1, [before]), (1, [after])])] == [(), ()]
+    elsewhere = Finding("warning", "", "", graver[0], "another")
+    assert live(state, [(1, [elsewhere])])[0].over == (before, after)

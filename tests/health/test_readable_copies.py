@@ -175,6 +175,23 @@ def test_with_too_few_homes_the_remedy_is_another_one_or_fewer_copies(alice: Cat
     assert "copies are being made" in finding.mend
 
 
+@pytest.mark.parametrize("may_sleep", [True, False])
+def test_a_friends_datastore_is_named_when_its_files_cannot_be_read(tmp_path: Path, may_sleep: bool) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store_id = datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "alice@media.collective")
+    put_versions(bob, store_id, 2, [BOB])
+    federation.sync()
+    service = replace(status_service(alice), sleepers=frozenset([BOB] if may_sleep else []))
+    assert "shared-unreadable" not in str(service.document([ANSWERS], peers(bob=State.ALIVE)))
+    report: Any = service.document([ANSWERS], peers(bob=State.DEAD))
+    (found,) = [one for one in report["notes" if may_sleep else "findings"] if one["kind"] == "shared-unreadable"]
+    assert found["message"] == f"/media@{BOB}: 2 files cannot be read now"
+    assert BOB in found["mend"]
+    federation.close()
+
+
 def test_files_that_cannot_be_read_are_an_error_where_another_member_has_the_same_path(tmp_path: Path) -> None:
     """Who is away is a matter of one DataStore, not of its path."""
     federation = TestFederation(tmp_path)

@@ -121,3 +121,15 @@ def test_a_home_that_is_being_recovered_confirms_no_copy(federation: Federation,
     alice.start()
     federation.connected()
     assert "is in no other home" in alice.run("federation", "leave").out
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_only_relay", [True, False])
+def test_the_only_reachable_home_is_told_that_the_others_need_it(federation: Federation, is_only_relay: bool) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    federation.join("bob", hidden=is_only_relay).start()
+    federation.join("carol", hidden=True).start()
+    federation.connected()
+    warning = "bob@media.collective, carol@media.collective may lose each other"
+    wait_for(lambda: (warning in alice.run("federation", "leave").out) == is_only_relay, "the reverse connections")

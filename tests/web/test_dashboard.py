@@ -194,6 +194,12 @@ def test_a_disk_is_nearly_full_when_status_says_so() -> None:
     assert (row.tone, row.state) == ("warn", "nearly full")
 
 
+def test_a_disk_that_was_missing_at_the_start_is_no_missing_option() -> None:
+    down = finding("error", "the storage node has not started yet", "b", "node-down")
+    pages = [make_view(report(nodes=[], findings=found), access(), {}, NOW) for found in ([], [down])]
+    assert ["--storage" in page.without_disks for page in pages] == [True, False]
+
+
 def test_a_read_only_disk_is_not_shown_as_well() -> None:
     disk = node("node-01", used_bytes=1000, capacity_bytes=1000, free_bytes=0, read_only=True)
     (row,) = make_view(report(nodes=[disk]), access(), {}, NOW).disks

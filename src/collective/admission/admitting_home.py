@@ -81,4 +81,6 @@ def check_holds_root(catalog: Catalog) -> None:
             hint = "get it back: collective federation take-over"
         elif state.signer in catalog.reader.removed_members():
             hint = "the home that held it was removed; at the founder's or a deputy's: collective federation take-over"
+        elif catalog.own_domain in state.deputies:
+            hint += "; if that home has left or is gone: collective federation take-over"
         raise Refused("this home does not hold the federation's root key", hint)

@@ -44,6 +44,7 @@ class LeaveService:
     unsent: Callable[[], int]
     unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
     unreadable_notes: Callable[[], list[str]] = list  # of journals that `unsent` cannot count
+    dependants: Callable[[], list[str]] = list  # members behind routers, for which this home may be the only relay
 
     async def leave(self, caller: Caller, request: control_pb2.LeaveRequest) -> control_pb2.LeaveReply:
         """Say what leaving means; with `really`, leave. Raises: Unreachable while gossip does not run; nothing
@@ -98,6 +99,11 @@ class LeaveService:
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_unsent(unsent)} made in this home's mounts"
         yield from self.unreadable_notes()
+        if len(dependants := self.dependants()) > 1:
+            yield (
+                f"no other home can be dialled from here: {', '.join(map(member_identity, dependants))} may lose each"
+                " other, and the copies at each other, unless one of them opens its port (`collective doctor` there)"
+            )
         if holds_root(self.catalog):
             deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""
             until = f"until you return{deputy}"

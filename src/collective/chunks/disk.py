@@ -20,6 +20,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -111,7 +112,11 @@ class Disk:
                 disk.close()
                 raise
         except OSError as error:
-            raise whole_disk_error(error, f"the chunk folder {directory} cannot be opened") from error
+            failure = whole_disk_error(error, f"the chunk folder {directory} cannot be opened")
+            if isinstance(error, PermissionError) and expected_marker is None and not os.path.exists(directory):
+                make = f"sudo install -d -o {os.geteuid()} {shlex.quote(str(directory))}"
+                failure.hint = f"let this user enter the folders above it, and make it: {make}"
+            raise failure from error
         return disk
 
     def _prepare(self) -> None:

@@ -125,13 +125,11 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
             context.obj = context.params["home"]
             error.hint = hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
     if isinstance(error, CollectiveError):
+        error.hint = _hint_for_foreign_files(error.__cause__) or error.hint
         return error
     if isinstance(error, OSError):  # a file that a person named, or where the output goes
-        where, hint = f": {error.filename}" if error.filename else "", ""
-        if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
-            back = f"sudo chown -R {os.geteuid()} {quote(home)}"
-            hint = f"files here belong to another user, as after a command with sudo; to take them: {back}"
-        return Refused(f"{error.strerror or error}{where}", hint)
+        where = f": {error.filename}" if error.filename else ""
+        return Refused(f"{error.strerror or error}{where}", _hint_for_foreign_files(error))
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
         return Misconfigured("this machine allows no more threads", THREADS_HINT)
     if isinstance(error, UnicodeError):
@@ -139,6 +137,16 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
     hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
     return CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
+
+
+def _hint_for_foreign_files(error: BaseException | None) -> str:
+    """The remedy where another user has made files in this user's home; else ""."""
+    if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
+        return (
+            "files here, and in a --storage-path, may belong to another user, as after a command with sudo; to take"
+            f" them: sudo chown -R {os.geteuid()} {quote(home)}"
+        )
+    return ""
 
 
 def _own_home_around(file: object) -> str:

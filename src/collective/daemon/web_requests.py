@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
+import shlex
 import ssl
 import string
 import urllib.error
@@ -84,6 +86,9 @@ def read_secret(path: str) -> str:
     try:
         raw = Path(path).read_bytes()
         return raw.decode(json.detect_encoding(raw)).strip()
+    except PermissionError as error:
+        hint = f"let the coordinator's or mount's user read it: sudo chown {os.geteuid()} {shlex.quote(path)}"
+        raise Misconfigured(f"{path} cannot be read: this user may not", hint) from error
     except (OSError, UnicodeDecodeError) as error:
         raise Misconfigured(f"{path or 'password_file'} cannot be read", "name a file that holds it alone") from error
 

@@ -4,7 +4,7 @@ seen for 10 minutes        -->  sent, in one message with everything else that i
 gone again before that     -->  that time is subtracted: a nightly reconnect causes no alert, a crash loop does
 a warning becomes an error -->  sent again
 gone for 10 minutes        -->  reported as over, also when no message about it was accepted, and forgotten
-its node is down           -->  a disk's problem is neither present nor gone
+a graver problem hides it  -->  neither present nor gone: a disk's while its node is down, a node's while its home is
 message not accepted       -->  due again, after a pause that doubles
 
 All times are running time of this home: a home that sleeps or restarts causes no alerts.
@@ -17,11 +17,21 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from collective.core.backoff import Backoff
-from collective.health.finding import Finding
+from collective.health.finding import MEMBER_NODE_DOWN, Finding
 
 AFTER_SECONDS = 600.0
 MOST_PROBLEMS = 1000  # hostile members may cause many
-DISK_KINDS = ("disk-errors", "chunks-broken", "disk-full", "disk-read-only")  # known only while the node answers
+_OF_NODE = ("disk-errors", "chunks-broken", "disk-full", "disk-read-only", "node-stays-full")
+HIDDEN_BY: Mapping[str, tuple[str, ...]] = {
+    **dict.fromkeys(_OF_NODE, ("node-down",)),
+    MEMBER_NODE_DOWN: ("member-down", "member-left"),
+    "member-slow": ("member-down", "member-left"),
+    "member-down": ("member-left",),
+    "copies-away": ("unreadable",),
+    "snapshot-missing": ("copies-missing", "copies-away", "unreadable"),
+    "files-repaired": ("files-lost",),
+}
+"""By kind: the kinds in whose presence `status` does not report it."""
 
 
 @dataclass
@@ -124,9 +134,11 @@ class AlertState:
 
 
 def _is_hidden(kind: str, subject: str, present: Container[tuple[str, str]]) -> bool:
-    """Whether the node that would report it is down. The coordinator's own has no subject until it has started."""
-    subjects = (subject, "") if subject.startswith("node-01@") else (subject,)
-    return kind in DISK_KINDS and any(("node-down", one) in present for one in subjects)
+    """Whether a graver problem of the same subject, or of a node's home, has taken its place."""
+    subjects = {subject, subject.rpartition("@")[2]}
+    if subject.startswith("node-01@"):
+        subjects.add("")  # the coordinator's own node has no subject until it has started
+    return any((graver, one) in present for graver in HIDDEN_BY.get(kind, ()) for one in subjects)
 
 
 def _key_of(finding: Finding) -> tuple[str, str]:

@@ -9,7 +9,7 @@ from collective.core.address import FederatedAddress
 from collective.health.finding import NODES_DOWN, Finding
 
 AWAY = ("member-down", *NODES_DOWN, "changes-waiting")
-COPIES_AWAY = ("unreadable", "copies-away")
+COPIES_AWAY = ("unreadable", "shared-unreadable", "copies-away")
 
 
 def parse_machine_names(labels: Iterable[str], own: FederatedAddress, federation: str) -> frozenset[str]:
@@ -29,8 +29,8 @@ def parse_machine_names(labels: Iterable[str], own: FederatedAddress, federation
 def without_expected(
     findings: Sequence[Finding], sleepers: Collection[str], away: Mapping[str, Collection[str]]
 ) -> tuple[list[Finding], list[Finding]]:
-    """(problems, errors first; notes, expected absences first). `away`: by path of an own DataStore, the homes that
-    hold copies and do not answer."""
+    """(problems, errors first; notes, expected absences first). `away`: by the subject of a finding about a DataStore,
+    the homes that hold copies and do not answer."""
     problems, expected, notes = [], [], []
     for finding in findings:
         is_expected = (finding.kind in AWAY and finding.subject in sleepers) or (

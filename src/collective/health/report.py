@@ -52,6 +52,7 @@ from collective.health.store_safety import (
     copies_under_way,
     copy_findings,
     reach_of,
+    shared_findings,
 )
 from collective.identity import Credentials
 from collective.net.methods import Caller
@@ -128,6 +129,7 @@ class StatusService:
             *returned_rights_findings(reader, now),
             *self._node_findings(nodes),
             *self._store_findings(own_stores, peers),
+            *(one for safety in stores if safety.store.owner != reader.own_domain for one in shared_findings(safety)),
             *checking_findings(sum(unchecked.values())),
             *self._member_findings(peers, invited),
             *member_node_findings(silent_nodes),
@@ -135,7 +137,8 @@ class StatusService:
             *self._own_findings(),
         ]
         asleep = self._asleep(nodes, silent_nodes)
-        findings, notes = without_expected(found, asleep, {one.path: one.away for one in own_stores})
+        away = {one.path: one.away for one in own_stores} | {one.address: one.away for one in stores if one.away}
+        findings, notes = without_expected(found, asleep, away)
         ends = self.credentials.ends()
         return {
             "health": verdict(findings),

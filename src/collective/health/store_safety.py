@@ -16,6 +16,7 @@ from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
+from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
@@ -88,6 +89,11 @@ class StoreSafety:
     @property
     def path(self) -> str:
         return self.store.path.decode(errors="replace")
+
+    @property
+    def address(self) -> str:
+        """The path with its owner: two members may use one path."""
+        return f"{self.path}@{self.store.owner}"
 
     @property
     def available(self) -> bool | None:
@@ -260,6 +266,19 @@ def copy_findings(
             "copies-away",
             path,
         )
+
+
+def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
+    """Of another member's DataStore. Missing copies are left to its owner."""
+    if safety.available is not False:
+        return
+    owner = member_identity(safety.store.owner)
+    mends = [f"look again when {' or '.join(safety.away)} answers with all its storage nodes"] if safety.away else []
+    if safety.without_holder or not mends:
+        gone = f"adopt the DataStore and remove them, or give it up: collective federation purge {owner}"
+        mends.append(f"no member is known to hold some of them: {gone if safety.store.is_orphaned else f'ask {owner}'}")
+    what = f"{safety.address}: {format_count(safety.unreadable_now or 0, 'file')} cannot be read now"
+    yield Finding("warning", what, "; ".join(mends), "shared-unreadable", safety.address)
 
 
 def _files_have(count: int) -> str:

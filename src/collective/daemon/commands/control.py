@@ -7,12 +7,14 @@ when none runs, the command takes the home's lock and the very same handlers run
 from __future__ import annotations
 
 import contextlib
+import os
+import shlex
 from collections.abc import AsyncIterator
 
 from google.protobuf.message import Message
 
 from collective.core.clustered_ids import new_operation_id
-from collective.core.errors import Conflict, Unreachable
+from collective.core.errors import Conflict, Refused, Unreachable
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_socket
 from collective.daemon.home_folder import HomeFolder
@@ -28,7 +30,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
     """Connect to this home's coordinator, and wait for one that is starting.
 
     Raises: Misconfigured (no home), Unreachable (it does not answer, or none runs and `need_running`), Conflict
-    (another process has the home).
+    (another process has the home), Refused (that of another user).
     """
     clock = SystemClock()
     if name := home.client_name:
@@ -50,6 +52,12 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                 stack.enter_context(home.locked(POLL_SECONDS))
                 break
             except Conflict:
+                if home.socket.exists() and not os.access(home.socket, os.W_OK):
+                    raise Refused(
+                        f"this home's coordinator runs as another user (uid {home.socket.stat().st_uid})",
+                        f"run the command as that user; or stop the coordinator, and give the home and its storage"
+                        f" to this one: sudo chown -R {os.geteuid()} {shlex.quote(str(home.path))}",
+                    ) from None
                 process = home.listening_process()
                 if process and is_suspended(process):
                     raise Unreachable(

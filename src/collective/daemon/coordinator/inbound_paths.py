@@ -39,6 +39,7 @@ class InboundPaths:
         ).digest()
         self.router = RouterPorts(nonce, context.observer, self._publish, context.home, connected=places)
         self.arrivals = Arrivals()
+        self._client: ReverseClient | None = None
         pace = RateLimiter(context.config.network.forward_rate, context.clock)
         self.reverse_server = ReverseServer(self.arrivals, pace, context.observer, context.nodes.places_of)
 
@@ -49,6 +50,7 @@ class InboundPaths:
         self.router.ports = to_open
         seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, clock)
         client = ReverseClient(context.dial, self._data_ports, own_ports, server.adopt, clock, context.observer)
+        self._client = client
         probes = PathProbes(context.dial, context.paths, self.places, clock)
         context.paths.on_lost += [seen.lost, lambda domain: client.check()]
 
@@ -67,6 +69,12 @@ class InboundPaths:
         finally:
             context.peer_directory.traversal = None
             await self.reverse_server.close()
+
+    def dependants(self) -> list[str]:
+        """The members that keep a reverse connection to this home, if this home can dial no other."""
+        if self._client is None or self._client.members:
+            return []
+        return sorted(filter(self.reverse_server.has, self.places()))
 
     async def _save_peers(self) -> None:
         """Save the peer directory, so that other processes of this home also find members that have just joined."""

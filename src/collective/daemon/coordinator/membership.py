@@ -46,6 +46,7 @@ class Membership:
         gossip: GossipDriver,
         withdrawal: NodeWithdrawal,
         audit: AuditLog,
+        dependants: Callable[[], list[str]],
         stop: Callable[[], None],
     ) -> None:
         self._context = context
@@ -78,6 +79,7 @@ class Membership:
             lambda: count_unsent(context.home.mounts),
             withdrawal.unconfirmed,
             lambda: unreadable_notes(context.home.mounts),
+            dependants,
         )
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,

@@ -96,7 +96,9 @@ class CoordinatorServices:
             context, self.gossip, self.snapshots.pages, lambda: unsent_bases(self.writing.leases, context.home.mounts)
         )
         self.writing.uploads.full_for = self.storage.copies.full_for
-        self.membership = Membership(context, self.taker, self.gossip, self.storage.withdrawal, self.audit, stop)
+        self.membership = Membership(
+            context, self.taker, self.gossip, self.storage.withdrawal, self.audit, self.inbound.dependants, stop
+        )
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
         self.commands = ControlService(catalog, folders)
 

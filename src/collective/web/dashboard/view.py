@@ -90,6 +90,7 @@ class PageView:
     transfers: tuple[Row, ...]
     homes: tuple[Row, ...]
     disks: tuple[Row, ...]
+    without_disks: str  # why there are none
     mounts: tuple[Row, ...]
     invites: tuple[Row, ...]
     grants: tuple[Row, ...]
@@ -119,6 +120,11 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
             *(_home(row, expected, stored.get(row["member"].replace(".", "@", 1), 0)) for row in report["peers"]),
         ),
         disks=tuple(_disk(row, expected, full) for row in report["nodes"]),
+        without_disks=(
+            "No storage node has answered since the coordinator started."
+            if any(row["kind"] == "node-down" for row in (*report["findings"], *report["notes"]))
+            else "This home stores nothing: its coordinator was started without --storage."
+        ),
         mounts=tuple(_mount(row) for row in access["mounts"]),
         invites=tuple(_invite(row, now) for row in access["invites"]),
         grants=tuple(_grant(row, report["federation"], now) for row in access["grants"]),
@@ -134,7 +140,7 @@ def _answer(report: Report) -> tuple[str, str, str]:
     stores = [store for store in report["datastores"] if store["readable"]]
     unreadable = sum(store["unreadable_now"] or 0 for store in stores)
     below = sum(store["below_target"] for store in stores)
-    asleep = {note["kind"] for note in report["notes"]} & {"unreadable"}
+    asleep = {note["kind"] for note in report["notes"]} & {"unreadable", "shared-unreadable"}
     if unreadable and asleep and not findings:
         return (
             "quiet",
