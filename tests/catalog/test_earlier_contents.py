@@ -9,6 +9,7 @@ from support.catalogs import TestFederation, commit_path, operation_id
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.queries.earlier_contents import earlier_contents
+from collective.catalog.retention.release import endings_of
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.layout import ChunkReference, encode_page
 from collective.core.sizes import MIB
@@ -94,3 +95,14 @@ def test_a_backup_of_two_small_chunks_counts_with_the_replaced_one(federation: T
     for last in (b"b", b"c"):
         store(alice, b"/backups/mail", [b"a", last], backups.chunk_size_bytes)
     assert [content.size_bytes for content in earlier_contents(alice.reader, backups)] == [4 * MIB]
+
+
+def test_versions_that_are_kept_by_their_number_have_no_end(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"keep_seconds": 3600, "keep_versions": 2})
+    media = datastores.configure_datastore(alice.writer, request)
+    for chunk in (b"a", b"b", b"c", b"d"):
+        store(alice, b"/media/notes", [chunk])
+    assert endings_of(alice.writer, media) == [(86_400 + 3600, CHUNK), (None, 2 * CHUNK)]
+    remove(alice, b"/media/notes")
+    assert endings_of(alice.writer, media) == [(86_400 + 3600, 4 * CHUNK)]

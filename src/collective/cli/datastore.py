@@ -199,7 +199,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         raise click.UsageError("--dry-run does not go with --undo; `datastore delete` takes an undo back")
     if undo:
         note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply).notes)
-        say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
+        say(f"{path} is there again. Those of its files that are still kept: collective trash restore {quote(path)}")
         return
     owner = own_domain(home)
     if reason := flush_mounts(home, plain, owner, awaits_uploads=recursive and not dry_run):

@@ -157,6 +157,7 @@ def recover(
             note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
         say(f"This home is {member_identity(domain)} again.")
         say(next_start(home))
+        say("If its disk or bucket survived, add --storage-path with it: files with one copy come back only so.")
         say("Names come back first. Films play from your friends' homes at once, while copies return to this one.")
         print_result({"member": domain, "home": str(home.path)})
         return

@@ -210,7 +210,8 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
         raise Misconfigured(
             f"{node} has its chunks in {noted_disk(home, node) or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
-            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}",
+            "if that disk is gone for good, or the bucket was this node's before a recovery: "
+            f"rm {shlex.quote(str(disk_note))}",
         )
     if not is_bucket and not exists(disk_note) and has_index(index):
         raise Misconfigured(

@@ -408,7 +408,10 @@ def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
 def separate_bucket_notes(nodes: Sequence[NodeRecord], page_backup: str) -> Iterable[Finding]:
     """For a coordinator whose own node has no bucket: it has no key for those of other nodes."""
     if any(node.is_bucket for node in nodes):
-        what = "files with one copy would not survive the loss of this machine: the bucket lacks their lists of chunks"
+        what = (
+            "files with one copy would not survive the loss of this machine: their lists of chunks are not saved to a"
+            " further node's bucket"
+        )
         yield Finding("note", what, f"back up {page_backup}", "pages-not-in-bucket")
 
 
@@ -435,6 +438,7 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             "if a storage node is off, start it;"
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
+            " if this home had a bucket before a recovery, start it with that --storage-path;"
             " else put them again from where they came, or remove them; what is left of them is still readable",
             "files-lost",
         )

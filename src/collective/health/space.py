@@ -16,7 +16,7 @@ from collective.catalog.hosted import hosted_here
 from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
-from collective.catalog.retention.running_time import endings_of
+from collective.catalog.retention.release import endings_of
 from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
@@ -61,7 +61,8 @@ class ReturningSpace:
         for store in self.catalog.reader.own_datastores():
             path = store.path.decode(errors="replace")
             for seconds, size_bytes in endings_of(self.catalog.writer, store) if store.readable else ():
-                endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})
+                if seconds is not None:
+                    endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})
                 earlier[store.feed_id] += size_bytes
         leaves = leaving(self.catalog.writer)
         document = {

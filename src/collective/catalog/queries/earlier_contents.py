@@ -33,6 +33,7 @@ class EarlierContent(NamedTuple):
     ended: int
     size_bytes: int
     member: str
+    inode: int
 
 
 def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierContent]:
@@ -57,15 +58,16 @@ def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierConten
         if row.size_bytes > store.chunk_size_bytes:  # a file of one chunk has nothing in common with another
             of_file.setdefault(lists.file(row.inode), []).append(row)
         else:
-            yield EarlierContent(row.ended, row.size_bytes, row.member)
+            yield EarlierContent(row.ended, row.size_bytes, row.member, row.inode)
     for (_, existing), versions in of_file.items():
         if not existing and len(versions) == 1:
-            yield EarlierContent(versions[0].ended, versions[0].size_bytes, versions[0].member)
+            (row,) = versions
+            yield EarlierContent(row.ended, row.size_bytes, row.member, row.inode)
             continue
         seen: set[bytes] = set()
         lists.add_chunks(existing, seen)
         for row in versions:
-            yield EarlierContent(row.ended, lists.add_chunks(row.version, seen), row.member)
+            yield EarlierContent(row.ended, lists.add_chunks(row.version, seen), row.member, row.inode)
 
 
 def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:

@@ -10,17 +10,19 @@ being written, or of a change that was refused) are named by nothing from the be
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import accumulate, islice
 
 from collective.catalog.entries.entry import MAX_SEQ
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import LIVE
 from collective.catalog.models import DataStore
+from collective.catalog.queries.earlier_contents import earlier_contents
 from collective.catalog.queries.past_tree import AND_BELOW, inodes_at
 from collective.catalog.retention.conditions import rollback_waits_for
-from collective.catalog.retention.running_time import DAY_SECONDS
+from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import (
     CHANGES_PER_SEQ,
@@ -154,6 +156,28 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
         if left:
             return True
     return False
+
+
+def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, int]]:
+    """When earlier contents of an own DataStore end: (running seconds from now, their plain bytes), by noted day. The
+    time is None for those that `keep_versions` keeps.
+
+    Bytes that a file or a later content shares are counted with the last one. Reads all of them: not for event loops.
+    """
+    now = running_seconds(writer)
+    notes = writer.database.rows(
+        "SELECT seq, running_seconds FROM noted_heads WHERE feed_id = ? ORDER BY running_seconds", store.feed_id
+    )
+    notes.append((1 << 50, now + DAY_SECONDS))
+    seqs, sizes = list(accumulate((seq for seq, _ in notes), max)), [0] * len(notes)
+    newest, kept_bytes = store.limits.keep_versions, 0
+    for content in earlier_contents(writer.reader, store):
+        if newest and _is_among_newest(writer, store.store_number, content.inode, content.ended, newest):
+            kept_bytes += content.size_bytes
+        else:
+            sizes[bisect_left(seqs, content.ended // CHANGES_PER_SEQ)] += content.size_bytes
+    times = [max(0, noted + store.limits.keep_seconds - now) for _, noted in notes]
+    return [ending for ending in zip([*times, None], [*sizes, kept_bytes], strict=True) if ending[1]]
 
 
 def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:

@@ -6,14 +6,9 @@ at least as old as the note. Running time that a crash loses makes contents youn
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable
-from itertools import accumulate
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore
-from collective.catalog.queries.earlier_contents import earlier_contents
-from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 
 DAY_SECONDS = 86_400
 _ABSENT = "absent_node "  # in `meta`, before an address
@@ -39,26 +34,6 @@ def note_running(writer: FeedWriter, seconds: int) -> int:
             if not writer.is_unverified(feed_id):
                 writer.database.execute("INSERT INTO noted_heads VALUES (?, ?, ?, ?, ?)", feed_id, now, *head)
         return now
-
-
-def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int, int]]:
-    """When earlier contents of an own DataStore end: (running seconds from now, their plain bytes), by noted day.
-
-    Bytes that a file or a later content shares are counted with the last one. Reads all of them: not for event loops.
-    """
-    now = running_seconds(writer)
-    notes = writer.database.rows(
-        "SELECT seq, running_seconds FROM noted_heads WHERE feed_id = ? ORDER BY running_seconds", store.feed_id
-    )
-    notes.append((1 << 50, now + DAY_SECONDS))
-    seqs, sizes = list(accumulate((seq for seq, _ in notes), max)), [0] * len(notes)
-    for content in earlier_contents(writer.reader, store):
-        sizes[bisect_left(seqs, content.ended // CHANGES_PER_SEQ)] += content.size_bytes
-    return [
-        (max(0, noted + store.limits.keep_seconds - now), size_bytes)
-        for (_, noted), size_bytes in zip(notes, sizes, strict=True)
-        if size_bytes
-    ]
 
 
 def note_absent_nodes(writer: FeedWriter, addresses: Iterable[str]) -> None:

@@ -172,7 +172,7 @@ def _answer(report: Report) -> tuple[str, str, str]:
 
 
 def _finding(row: Mapping[str, Any]) -> Row:
-    message, mend = _sentence(plain(row["message"], 400)), _sentence(plain(row["mend"], 400))
+    message, mend = _sentence(plain(row["message"], 400)), _sentence(plain(row["mend"], 600))
     return Row(message, TONES.get(row["severity"], "quiet"), facts=(mend,) if mend else ())
 
 
