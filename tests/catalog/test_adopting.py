@@ -123,6 +123,9 @@ def test_a_reader_whom_the_adopter_revokes_cannot_fetch_from_the_old_datastore(w
         return [home.reader.may_fetch(reader, world.old.feed_id, now).allowed for home in homes]
 
     assert is_served() == [True] * 3
+    (new,) = adopter.reader.own_datastores()
+    holdings.hold(adopter.writer, new.feed_id, world.films)
+    list(release_replaced(adopter.writer))  # an earlier release keeps its copies all the same
     revocation = Revocation(adopter.own_domain, b"/media", [], dave)
     assert ("from carol@media.collective, until" in str(revocation.notes(adopter.reader, now))) == had_delete
     updated = world.carol.reader.active_members()[CAROL].record

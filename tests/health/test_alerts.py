@@ -144,7 +144,6 @@ def test_the_problems_of_a_disk_are_not_over_because_it_died(subject: str) -> No
         (("member-slow", BOB), ("member-down", BOB)),
         (("member-down", BOB), ("member-left", BOB)),
         (("copies-away", "/media"), ("unreadable", "/media")),
-        (("files-repaired", ""), ("files-lost", "")),
     ],
 )
 def test_a_problem_is_not_over_because_it_got_worse(first: tuple[str, str], graver: tuple[str, str]) -> None:

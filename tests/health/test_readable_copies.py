@@ -14,6 +14,7 @@ from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
+from collective.catalog.rights import revoke
 from collective.chunks.backend import store_fault
 from collective.chunks.object_client import ObjectClient
 from collective.cli.status import _describe_copies
@@ -189,6 +190,10 @@ def test_a_friends_datastore_is_named_when_its_files_cannot_be_read(tmp_path: Pa
     (found,) = [one for one in report["notes" if may_sleep else "findings"] if one["kind"] == "shared-unreadable"]
     assert found["message"] == f"/media@{BOB}: 2 files cannot be read now"
     assert BOB in found["mend"]
+    revoke(bob.writer, b"/media", [], "alice@media.collective", now=federation.clock.wall())
+    federation.sync()
+    report = service.document([ANSWERS], peers(bob=State.DEAD))
+    assert (report["available"], "shared-unreadable" in str(report)) == (True, False)
     federation.close()
 
 

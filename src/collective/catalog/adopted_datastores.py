@@ -381,7 +381,7 @@ class TreeCopier:
         layouts = list(self.layouts.values())
         self.writer.append_store(self.new.feed_id, feed_pb2.StorePublic(layouts=layouts), operations=self.operations)
         if self.lost:
-            lose(self.writer, [(self.new.feed_id, version) for version in self.lost])
+            lose(self.writer, [(self.new.feed_id, version) for version in self.lost], even_unheld=True)
         self.operations, self.lost, self.size_bytes = [], [], 0
         self.layouts.clear()
         self.linked.clear()

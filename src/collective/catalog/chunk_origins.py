@@ -1,9 +1,9 @@
 """Which chunks a member may refer to in a new version without sending them.
 
 A member that refers to a chunk stored here can get a copy of it. So it must have access already: it sent the chunk,
-proves that it has it, may read the same DataStore or one that adopted it, or owns the DataStore that lists the chunk.
-Keys differ by DataStore, so an honest home refers to no other chunk. A chunk belongs to the first DataStore that listed
-it here.
+proves that it has it, may read the same DataStore or one adopted from its owner, or owns the DataStore that lists the
+chunk. Keys differ by DataStore, so an honest home refers to no other chunk. A chunk belongs to the first DataStore that
+listed it here.
 """
 
 from __future__ import annotations
@@ -99,12 +99,13 @@ class ChunkOrigins:
 
     def _adopted_from(self, member: str, now: float) -> set[str]:
         """The removed members whose chunks lie in adopted DataStores that a member may read. An adoption by a reader
-        who was revoked does not count."""
+        who was revoked does not count; one whose grant has expired since does. Whole members, because a DataStore that
+        was a folder shares chunks with the outer one."""
         reader, owners = self._writer.reader, set[str]()
         for new in reader.datastores():
             if new.is_orphaned or not new.adopts or not reader.may_read(member, new.feed_id, now):
                 continue
-            if new.owner == self._writer.own_domain or self._may_fetch(new.owner, new.adopts, now):
+            if new.owner == self._writer.own_domain or self._may_fetch(new.owner, new.adopts, 0.0):
                 chain, old = set[str](), reader.find_store(new.adopts)
                 while old is not None and old.is_orphaned and old.owner not in chain:
                     chain.add(old.owner)

@@ -112,9 +112,10 @@ def hold(writer: FeedWriter, store_id: bytes, versions: Iterable[bytes]) -> None
         _state(writer, store_id, gained=here)
 
 
-def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
+def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]], *, even_unheld: bool = False) -> None:
     """State that versions (store, version) are no longer complete here, so that no member counts this copy. What was
-    placed here is offered again; what this home wrote or owns stays listed in `versions_lost`."""
+    placed here is offered again; what this home wrote or owns stays listed in `versions_lost`. `even_unheld`: also
+    those that never counted as held here."""
     by_store: dict[bytes, list[bytes]] = {}
     for store_id, version in lost:
         by_store.setdefault(store_id, []).append(version)
@@ -123,7 +124,7 @@ def lose(writer: FeedWriter, lost: Iterable[tuple[bytes, bytes]]) -> None:
             writer.database.execute_many(
                 "DELETE FROM held WHERE feed_id = ? AND version_id = ?", [(store_id, version) for version in versions]
             )
-            _state(writer, store_id, lost=versions)
+            _state(writer, store_id, lost=versions, even_unheld=even_unheld)
 
 
 def restate_holdings(writer: FeedWriter, stated_at: dict[bytes, float], away: Set[str] = frozenset()) -> bool:
@@ -191,7 +192,14 @@ def _statement_differences(writer: FeedWriter, store_id: bytes) -> tuple[list[by
     return gained, lost
 
 
-def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (), lost: Iterable[bytes] = ()) -> bool:
+def _state(
+    writer: FeedWriter,
+    store_id: bytes,
+    *,
+    gained: Iterable[bytes] = (),
+    lost: Iterable[bytes] = (),
+    even_unheld: bool = False,
+) -> bool:
     """State what changed of a DataStore since the last statement; whether anything did. Inside a change."""
     head = writer.reader.head(store_id).position()
     if not head.seq:
@@ -206,7 +214,7 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
         gone |= _written_and_lost(writer, store_id) - new
     else:
         new = {version for version in new if not _is_stated(writer, store_id, version)}
-        gone = {version for version in gone if _is_stated(writer, store_id, version)}
+        gone = {version for version in gone if even_unheld or _is_stated(writer, store_id, version)}
         if not new and not gone and existing[1:] == (head.epoch_number, head.seq):
             return False
     names = [*((version, True) for version in sorted(new)), *((version, False) for version in sorted(gone))]

@@ -17,9 +17,8 @@ from itertools import product
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised
-from collective.catalog.models import path_text
+from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -97,8 +96,7 @@ class Revocation:
         for old in (store for store in reader.datastores() if store.is_orphaned):
             deciding = reader.successors(old, feed_pb2.READ, feed_pb2.DELETE)
             outdated = sorted(reader.outdated_members())
-            totals = copy_totals(reader, "domain", store_id=old.feed_id)
-            serving = ", ".join(member_identity(one) for one in outdated if one in totals and totals[one].held)
+            serving = ", ".join(member_identity(one) for one in outdated if _has_held(reader, old, one))
             for new in reader.successors(old, feed_pb2.READ):
                 if new.owner != self.owner or not any(path_covers(at, new.path) for at in paths):
                     continue
@@ -148,6 +146,12 @@ def revoke(
         withdrawn, changes = Revocation(writer.own_domain, path, rights, subject, giver).plan(writer.reader, now)
         writer.publish(*changes)
         return withdrawn
+
+
+def _has_held(reader: Reader, store: DataStore, member: str) -> bool:
+    """Whether a member was ever to hold a version of a DataStore. Version 0.1.0 keeps what an adoption released."""
+    query = "SELECT 1 FROM placements WHERE feed_id = ? AND domain = ? LIMIT 1"
+    return reader.database.has(query, store.feed_id, member)
 
 
 def _with_rights(grant: feed_pb2.Grant, id_: bytes, rights: Container[int]) -> feed_pb2.Grant:

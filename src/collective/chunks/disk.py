@@ -115,7 +115,7 @@ class Disk:
             failure = whole_disk_error(error, f"the chunk folder {directory} cannot be opened")
             if isinstance(error, PermissionError) and expected_marker is None and not os.path.exists(directory):
                 make = f"sudo install -d -o {os.geteuid()} {shlex.quote(str(directory))}"
-                failure.hint = f"let this user enter the folders above it, and make it: {make}"
+                failure.hint = f"if its disk is not mounted, mount it first; then make the folder: {make}"
             raise failure from error
         return disk
 

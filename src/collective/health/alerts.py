@@ -29,7 +29,6 @@ HIDDEN_BY: Mapping[str, tuple[str, ...]] = {
     "member-down": ("member-left",),
     "copies-away": ("unreadable",),
     "snapshot-missing": ("copies-missing", "copies-away", "unreadable"),
-    "files-repaired": ("files-lost",),
 }
 """By kind: the kinds in whose presence `status` does not report it."""
 

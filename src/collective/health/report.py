@@ -142,7 +142,9 @@ class StatusService:
         ends = self.credentials.ends()
         return {
             "health": verdict(findings),
-            "available": _all(safety.available for safety in stores),
+            "available": _all(
+                one.available for one in stores if one.store.readable or one.store.owner == reader.own_domain
+            ),
             "healthy": not unchecked and all(not safety.below_target for safety in stores),
             "copies_being_checked": sum(unchecked.values()),
             "findings": [vars(finding) for finding in findings],

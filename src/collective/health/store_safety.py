@@ -270,7 +270,7 @@ def copy_findings(
 
 def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
     """Of another member's DataStore. Missing copies are left to its owner."""
-    if safety.available is not False:
+    if safety.available is not False or not safety.store.readable:
         return
     owner = member_identity(safety.store.owner)
     mends = [f"look again when {' or '.join(safety.away)} answers with all its storage nodes"] if safety.away else []

@@ -35,6 +35,7 @@ from collective.wire import feed_pb2
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
 SCANNED_AT_ONCE = 4096
+RANKED_AT_MOST = 10_000  # contents that a forecast compares with `keep_versions`: about a second
 MAX_NAMES_COMPARED = 16  # of a file with hard links: each takes two queries for each content
 ALL_OF_THEM = -1  # instead of an age: whatever ended, up to now
 
@@ -160,7 +161,7 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
 
 def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, int]]:
     """When earlier contents of an own DataStore end: (running seconds from now, their plain bytes), by noted day. The
-    time is None for those that `keep_versions` keeps.
+    time is None for those that `keep_versions` keeps, or may keep.
 
     Bytes that a file or a later content shares are counted with the last one. Reads all of them: not for event loops.
     """
@@ -170,14 +171,20 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, i
     )
     notes.append((1 << 50, now + DAY_SECONDS))
     seqs, sizes = list(accumulate((seq for seq, _ in notes), max)), [0] * len(notes)
-    newest, kept_bytes = store.limits.keep_versions, 0
+    newest, kept_bytes, ranked = store.limits.keep_versions, 0, 0
+    ending: set[int] = set()  # inodes with a content that is not among the newest; their older ones follow
     for content in earlier_contents(writer.reader, store):
-        if newest and _is_among_newest(writer, store.store_number, content.inode, content.ended, newest):
-            kept_bytes += content.size_bytes
-        else:
-            sizes[bisect_left(seqs, content.ended // CHANGES_PER_SEQ)] += content.size_bytes
+        if newest and content.inode not in ending:
+            ranked += 1
+            if ranked > RANKED_AT_MOST or _is_among_newest(
+                writer, store.store_number, content.inode, content.ended, newest
+            ):
+                kept_bytes += content.size_bytes
+                continue
+            ending.add(content.inode)
+        sizes[bisect_left(seqs, content.ended // CHANGES_PER_SEQ)] += content.size_bytes
     times = [max(0, noted + store.limits.keep_seconds - now) for _, noted in notes]
-    return [ending for ending in zip([*times, None], [*sizes, kept_bytes], strict=True) if ending[1]]
+    return [(time, size) for time, size in zip([*times, None], [*sizes, kept_bytes], strict=True) if size]
 
 
 def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:

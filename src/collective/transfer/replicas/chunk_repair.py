@@ -152,17 +152,19 @@ class ChunkRepair:
         """Count the queues in the catalogue: adoption, page recovery and placement add lost versions too."""
         state, began = (self.catalog.reader.change_counter(), frozenset(self.away)), self.catalog.clock.monotonic()
         if state != self._counted_at and self._count_pause.is_over(now):
-            reader = self.catalog.reader
-            self._silent = members_with_only_silent_nodes(reader).union(self.away, _old_holders_without_key(reader))
-            self._queue_lengths = await asyncio.to_thread(
-                holdings.count_lost_by_holder, self.catalog.writer, self._silent
-            )
+            self._silent, self._queue_lengths = await asyncio.to_thread(self._count_queues, state[1])
             self._counted_at = state
             if self._queue_lengths:
                 self._count_pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
             else:
                 self.reasons.clear()
                 self._passes.clear()
+
+    def _count_queues(self, away: Set[str]) -> tuple[Set[str], dict[str, int]]:
+        """(members that cannot send what they wrote, the length of each holder's queue). Not for event loops."""
+        reader = self.catalog.reader
+        silent = members_with_only_silent_nodes(reader).union(away, _old_holders_without_key(reader))
+        return silent, holdings.count_lost_by_holder(self.catalog.writer, silent)
 
     async def _serve(self, holder: str, now: float) -> None:
         """Make a pass over a holder's queue when its pause is over. The pause ends early if the catalogue shows new
