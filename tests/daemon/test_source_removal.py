@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -190,9 +191,21 @@ async def test_a_file_that_loses_a_hard_link_while_it_is_read_is_stored(files: d
 
 def test_a_file_whose_hard_link_was_moved_before_it_is_removed(files: dict[str, LocalFile]) -> None:
     """mergerfs caches each name's attributes, and may give each its own inode number."""
+    removal, clock = SourceRemoval(LeftOut()), files["written"]
+    wait_for(lambda: clock.source.touch() or clock.source.stat().st_ctime_ns > max_ctime(files), "the next tick")
+    removal.remove([replace(files["other-name"], same_file=b""), replace(files["still"], same_file=b"")])
+    assert (removal.removed, removal.kept) == (2, 0)
+
+
+def max_ctime(files: dict[str, LocalFile]) -> int:
+    return max(file.status.st_ctime_ns for file in files.values())
+
+
+def test_a_file_stays_when_another_program_has_removed_a_hard_link(files: dict[str, LocalFile]) -> None:
+    """That hides whether a tag editor has changed it too."""
     remove_another_name(files["still"])
     SourceRemoval(LeftOut()).remove([files["still"]])
-    assert not files["still"].source.exists()
+    assert files["still"].source.exists()
 
 
 def test_the_names_of_a_large_file_are_moved_together(files: dict[str, LocalFile]) -> None:

@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Refused
 from collective.daemon.commands.local_tree import (
     LocalFile,
@@ -34,6 +35,7 @@ from collective.daemon.commands.local_tree import (
 from collective.daemon.commands.many_files import LeftOut
 
 PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two seconds
+LINKED_FILES_AT_MOST = 200_000  # of which names were removed; past that, the further names wait for the next run
 
 
 class SourceRemoval:
@@ -46,6 +48,8 @@ class SourceRemoval:
         self._spared: set[Path] = set()
         self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
         self._first_names: dict[bytes, LocalFile] = {}  # stored; deleted after their last hard link
+        # Names removed so far, by what the names of one file had in common when listed: in a pool not the inode number.
+        self._unlinked: dict[tuple[int, ...], int] = BoundedMap(LINKED_FILES_AT_MOST)
         self.removed = 0
         self.kept = 0
 
@@ -137,11 +141,16 @@ class SourceRemoval:
             if not has_no_writer:
                 return "a program has it open for writing"
             status, listed = os.lstat(file.source), file.status
-            # tag editors and encrypted containers keep size and mtime; moving another hard link changes the ctime too
-            is_touched = status.st_ctime_ns != listed.st_ctime_ns and status.st_nlink >= listed.st_nlink
+            key = listed.st_dev, listed.st_size, listed.st_mtime_ns, listed.st_ctime_ns
+            # Tag editors and encrypted containers change only the ctime. So does the removal of another name, which
+            # explains it if this run did that, after the same check.
+            has_own_cause = 0 < listed.st_nlink - status.st_nlink <= self._unlinked.get(key, 0)
+            is_touched = status.st_ctime_ns != listed.st_ctime_ns and not has_own_cause
             if is_touched or identity(status) != identity(listed):
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
+            if status.st_nlink > 1:
+                self._unlinked[key] = self._unlinked.get(key, 0) + 1
         return ""
 
 
