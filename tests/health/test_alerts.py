@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from collective.core.address import FederatedAddress
+from collective.core.sizes import format_count
 from collective.health import Finding
 from collective.health.alert_messages import MOST_BYTES, write_alert, write_webhook
 from collective.health.alerts import AlertState, DueAlerts
@@ -151,3 +152,13 @@ def test_a_problem_is_not_over_because_it_got_worse(first: tuple[str, str], grav
     assert [due.over for due in live(state, [(1, [before]), (1, [after])])] == [(), ()]
     elsewhere = Finding("warning", "", "", graver[0], "another")
     assert live(state, [(1, [elsewhere])])[0].over == (before, after)
+
+
+def test_further_lost_files_are_reported_but_not_each_alone() -> None:
+    def lost(count: int) -> list[Finding]:
+        return [Finding("error", f"{format_count(count, 'file')} cannot be read whole", "", "files-lost")]
+
+    state = AlertState()
+    assert len(live(state, [(1, lost(1))])) == 1
+    sent = live(state, [*((0.01, lost(count)) for count in range(995, 1005)), (1, lost(1005)), (1, lost(3))])
+    assert [due.new for due in sent] == [tuple(lost(995)), tuple(lost(1005))]

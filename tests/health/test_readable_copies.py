@@ -93,6 +93,21 @@ def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) 
     assert (finding.severity, finding.message) == ("error", message)
 
 
+def test_a_disk_that_was_missing_at_the_start_makes_files_unreadable_while_no_friend_answers(alice: Catalog) -> None:
+    node = str(SILENT_NODE.address)
+    alice.writer.publish(feed_pb2.Card(nodes=[feed_pb2.NodeCard(address=node)]))
+    assert reach_of(alice.reader, [], peers(bob=State.DEAD), {node}) is None, "it may yet register"
+    assert counted(alice, [], bob=State.DEAD).unreadable_now == 12
+
+
+async def test_files_are_not_readable_again_because_the_last_friend_went(alice: Catalog) -> None:
+    service, alerts = status_service(alice), AsyncMock()
+    watch = HealthWatch(Mock(), service.history, Mock(), alerts, alice.clock, Mock())
+    for carol in (State.ALIVE, State.DEAD):
+        await watch.note(service.document([], peers(bob=State.DEAD, carol=carol)), 30.0)
+        assert "unreadable" in [finding.kind for finding in alerts.look.call_args.args[0]]
+
+
 def test_an_absent_home_is_not_said_to_have_a_lost_file(alice: Catalog) -> None:
     store_id = store_of(alice).feed_id
     (version,) = put_versions(alice, store_id, 1, [ALICE])

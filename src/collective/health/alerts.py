@@ -3,6 +3,7 @@
 seen for 10 minutes        -->  sent, in one message with everything else that is due
 gone again before that     -->  that time is subtracted: a nightly reconnect causes no alert, a crash loop does
 a warning becomes an error -->  sent again
+more files are lost        -->  sent again, at most every 10 minutes
 gone for 10 minutes        -->  reported as over, also when no message about it was accepted, and forgotten
 a graver problem hides it  -->  neither present nor gone: a disk's while its node is down, a node's while its home is
 message not accepted       -->  due again, after a pause that doubles
@@ -42,12 +43,17 @@ class Problem:
     lasted_seconds: float = 0.0
     gone_seconds: float = 0.0
     told: bool = False
+    told_at_seconds: float = 0.0  # of `lasted_seconds`; not stored
 
-    def see(self, finding: Finding, elapsed_seconds: float) -> None:
+    def see(self, finding: Finding, elapsed_seconds: float, after_seconds: float) -> None:
         """Record that the problem is present, `elapsed_seconds` after the last check."""
         if finding.severity == "error" and self.finding.severity != "error":
             self.told = False
-        if finding.severity == self.finding.severity or not self.told:
+        if self.told and _lost_files(finding) > _lost_files(self.finding):
+            self.told = self.lasted_seconds < self.told_at_seconds + after_seconds
+        elif finding.severity == self.finding.severity:
+            self.finding = finding
+        if not self.told:
             self.finding = finding
         self.lasted_seconds += elapsed_seconds
         self.gone_seconds = 0.0
@@ -80,7 +86,7 @@ class AlertState:
         for name, finding in present.items():
             known = self.problems.get(name)
             if known is not None:
-                known.see(finding, elapsed_seconds)
+                known.see(finding, elapsed_seconds, after_seconds)
             elif len(self.problems) < MOST_PROBLEMS:
                 self.problems[name] = Problem(finding)
         for name in self.problems.keys() - present.keys():
@@ -106,7 +112,7 @@ class AlertState:
         """The message arrived."""
         for finding in due.new:
             if (problem := self.problems.get(_key_of(finding))) is not None:
-                problem.told = True
+                problem.told, problem.told_at_seconds = True, problem.lasted_seconds
         for finding in due.over:
             self.problems.pop(_key_of(finding), None)
         self._retry_seconds = 0.0
@@ -118,7 +124,8 @@ class AlertState:
 
     def to_document(self) -> list[dict[str, Any]]:
         """As JSON takes it."""
-        return [asdict(problem) for problem in self.problems.values()]
+        rows = map(asdict, self.problems.values())
+        return [{key: value for key, value in row.items() if key != "told_at_seconds"} for row in rows]
 
     @classmethod
     def read(cls, rows: Iterable[Mapping[str, Any]]) -> Self:
@@ -138,6 +145,12 @@ def _is_hidden(kind: str, subject: str, present: Container[tuple[str, str]]) -> 
     if subject.startswith("node-01@"):
         subjects.add("")  # the coordinator's own node has no subject until it has started
     return any((graver, one) in present for graver in HIDDEN_BY.get(kind, ()) for one in subjects)
+
+
+def _lost_files(finding: Finding) -> int:
+    """The number with which the message of `files-lost` begins; 0 for other kinds."""
+    count = finding.message.partition(" ")[0].replace(",", "")
+    return int(count) if finding.kind == "files-lost" and count.isdecimal() else 0
 
 
 def _key_of(finding: Finding) -> tuple[str, str]:

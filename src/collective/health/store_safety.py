@@ -45,11 +45,10 @@ class ReachableMembers:
 def reach_of(
     reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], awaited: Set[str] = frozenset()
 ) -> ReachableMembers | None:
-    """None if there is no node and no peer answers, as while no coordinator runs. The state of other members' nodes
-    comes from their member records. `awaited`: own nodes that had no time to register yet, and do not count as
-    silent."""
+    """None if no peer answers, and this home has no node or only `awaited` ones: those that had no time to register
+    yet, and do not count as silent. The state of other members' nodes comes from their member records."""
     others = frozenset(domain for domain, state in peers.items() if state.connected)
-    if not others and not nodes:
+    if not others and not nodes and not nodes_on_record(reader) - awaited:
         return None
     listed = {
         domain: one.record.nodes for domain, one in reader.active_members().items() if domain in others and one.record

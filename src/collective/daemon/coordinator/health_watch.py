@@ -19,6 +19,7 @@ from collective.daemon.coordinator.background import guarded
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
 from collective.health.alerts import AlertState, DueAlerts
+from collective.health.expected_absence import COPIES_AWAY
 from collective.health.history import HealthHistory
 
 if TYPE_CHECKING:
@@ -125,6 +126,7 @@ class HealthWatch:
     alerts: AlertService
     clock: Clock
     observer: Observer
+    _unreadable: list[Finding] = field(default_factory=list)  # of the last report that knew what can be read
 
     async def run(self) -> None:
         """Check until cancelled, then save the history. Neither a failed check nor a full disk ends it."""
@@ -162,4 +164,9 @@ class HealthWatch:
         }
         members = {peer["member"]: peer["connected"] for peer in report["peers"] if peer["state"] != "invited"}
         self.history.note(self.clock.wall(), elapsed_seconds, stores, members)
-        return await self.alerts.look([Finding.read(row) for row in report["findings"]], elapsed_seconds)
+        findings = [Finding.read(row) for row in report["findings"]]
+        if report["available"] is None:  # a home without storage reaches no other: nothing has got better
+            findings += self._unreadable
+        else:
+            self._unreadable[:] = [one for one in findings if one.kind in COPIES_AWAY]
+        return await self.alerts.look(findings, elapsed_seconds)
