@@ -17,6 +17,7 @@ from collective.catalog.commit.conflicts import list_conflicts
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT
 from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.queries.changed_folders import ChangedFolders
+from collective.catalog.rights import revoke
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.chunks import page_name
@@ -609,6 +610,36 @@ def test_a_new_folder_hides_no_new_file_beside_it_from_media_servers(bench: Benc
     gone = bench.alice.reader.tree.resolve(b"/media/film").number
     bench.commit(bench.make(b"three", mode=FOLDER), bench.remove(1, b"film", gone))
     assert b"/media" in [folder.own_path for folder in folders.next()]
+
+
+@pytest.mark.parametrize("into_it", [True, False])
+def test_a_new_folder_hides_no_rename_from_media_servers(bench: Bench, into_it: bool) -> None:
+    film, folder = bench.make(b"Am\xe9lie", data=b"x"), bench.make(b"new", mode=FOLDER)
+    bench.commit(film)
+    folders = ChangedFolders(bench.alice.reader)
+    folders.next()
+    move = bench.move(film.create.inode, (1, b"Am\xe9lie"), (folder.create.inode if into_it else 1, b"Amelie"))
+    folder.time_nanoseconds = move.time_nanoseconds = DAY_NS + 1
+    bench.commit(folder, move)
+    assert sorted(folder.own_path for folder in folders.next()) == [b"/media", b"/media/new"]
+    later = bench.make(b"later", mode=FOLDER)
+    later.time_nanoseconds = DAY_NS + 2
+    bench.commit(later)
+    assert [folder.own_path for folder in folders.next()] == [b"/media/later"]
+
+
+def test_media_servers_hear_of_a_datastore_that_comes_or_goes_with_a_right(bench: Bench) -> None:
+    federation, carol = bench.federation, "carol@media.collective"
+    federation.sync()
+    folders = ChangedFolders(federation.catalogs["carol"].reader)
+    assert folders.next() == []
+    datastores.grant(bench.alice.writer, b"/media", [feed_pb2.READ], carol)
+    federation.sync()
+    assert folders.next() == [(b"/media", b"/media", True)]
+    assert folders.next() == []
+    revoke(bench.alice.writer, b"/media", [], carol, now=federation.clock.wall())
+    federation.sync()
+    assert folders.next() == [(b"/media", b"/media", True)]
 
 
 def test_the_path_of_a_datastore_hides_no_file(bench: Bench) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import stat
+from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -10,45 +13,50 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 
+_ENTRIES = "SELECT parent, CAST(group_concat(inode || '/' || name, '/') AS BLOB) FROM links WHERE store = ?"
+
 
 class ChangedFolder(NamedTuple):
-    """Its path in the joined tree, and by the DataStore's own path, as merged mounts show it."""
+    """Its path in the joined tree, and by the DataStore's own path, as merged mounts show it. `is_whole`: all below
+    it came or went."""
 
     shown_path: bytes
     own_path: bytes
+    is_whole: bool = False
 
 
 @dataclass
 class _Watermark:
-    """A DataStore at one look: the last entry in its tree, the last change of a content, its folders' dates."""
+    """A DataStore at one look: the last entry in its tree, the last change of a content, its folders' dates and
+    the hashes of their entries."""
 
     seq: int
     content_change: int = 0
     dates: dict[int, int] = field(default_factory=dict)
+    entries: dict[int, int] = field(default_factory=dict)
 
 
 class ChangedFolders:
     """Compares the library with what it was at the last call. Each call looks through the DataStores that changed: a
-    million files take half a second, so ask now and then, from a thread."""
+    million files take a second, so ask now and then, from a thread."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._seen: dict[bytes, _Watermark] = {}
-        self._roots: dict[bytes, list[ChangedFolder]] = {}  # where each DataStore stood; nowhere if deleted
+        self._roots: dict[bytes, ChangedFolder] | None = None  # where each readable DataStore stood
 
     def next(self) -> list[ChangedFolder]:
         """The folders that changed since the last call. Of nested new folders only the topmost is listed, and its
-        parent only if files were also written or removed there. A moved DataStore is listed at both paths."""
-        changed = []
+        parent only if something else changed there too. A DataStore that came or went is listed, one that moved at
+        both paths."""
+        changed, roots = [], {}
         for store in self._reader.datastores():
             feed = self._reader.feed(store.feed_id)
             if feed is None or not store.readable:
                 continue
             shown = self._reader.tree.shown_path(store)
-            root = [] if store.is_deleted else [ChangedFolder(shown, store.path)]
-            if self._roots.get(store.feed_id, root) != root:
-                changed += self._roots[store.feed_id] + root
-            self._roots[store.feed_id] = root
+            if not store.is_deleted:
+                roots[store.feed_id] = ChangedFolder(shown, store.path, is_whole=True)
             before = self._seen.get(store.feed_id)
             if before is None or before.seq != feed.opened_seq:
                 now = self._seen[store.feed_id] = self._look(store, feed.opened_seq)
@@ -57,6 +65,9 @@ class ChangedFolders:
                         ChangedFolder(shown + folder, store.path + folder)
                         for folder in self._compare(store, len(shown), before, now)
                     ]
+        if self._roots is not None:
+            changed += sorted(root for _, root in self._roots.items() ^ roots.items())
+        self._roots = roots
         return changed
 
     def _look(self, store: DataStore, seq: int) -> _Watermark:
@@ -64,7 +75,14 @@ class ChangedFolders:
         folders = "SELECT number, mtime_ns FROM inodes WHERE store = ? AND mode & ? = ?"
         dates = dict(database.rows(folders, tree, stat.S_IFMT(0xFFFF), stat.S_IFDIR))
         last = database.value("SELECT ifnull(max(content_change), 0) FROM inodes WHERE store = ?", tree)
-        return _Watermark(seq, last, dates)
+        with database.each(f"{_ENTRIES} GROUP BY parent", tree) as rows:
+            return _Watermark(seq, last, dates, {parent: hash(entries) for parent, entries in rows})
+
+    def _has_only_grown(self, store: DataStore, folder: int, new: Sequence[int], before: _Watermark) -> bool:
+        """Whether a folder has the same entries as before, beside these new inodes."""
+        query = f"{_ENTRIES} AND parent = ? AND inode NOT IN (SELECT value FROM json_each(?)) GROUP BY parent"
+        row = self._reader.database.row(query, store.store_number, folder, json.dumps(new))
+        return (hash(row[1]) if row else None) == before.entries.get(folder)
 
     def _compare(self, store: DataStore, root_length: int, before: _Watermark, now: _Watermark) -> set[bytes]:
         """Paths below the DataStore's root, which is empty; each begins with a slash."""
@@ -72,16 +90,23 @@ class ChangedFolders:
         def inner(number: int) -> bytes:
             return self._reader.tree.path_of(store, number)[root_length:]
 
-        fresh = {inner(number) for number in now.dates if number not in before.dates}
-        changed = {inner(number) for number, date in now.dates.items() if before.dates.get(number, date) != date}
+        new = {number: inner(number) for number in now.dates if number not in before.dates}
+        fresh, made_in = set(new.values()), defaultdict[bytes, list[int]](list)
+        for number, path in new.items():
+            made_in[_folder(path)].append(number)
+        changed = {
+            path
+            for number, date in now.dates.items()
+            if before.dates.get(number, date) != date
+            if (path := inner(number)) not in made_in or not self._has_only_grown(store, number, made_in[path], before)
+        }
         query = "SELECT number FROM inodes WHERE store = ? AND content_change > ?"
         written = self._reader.database.column(query, store.store_number, before.content_change)
         of_files = {_folder(inner(number)) for number in written if number not in now.dates}
         query = "SELECT DISTINCT +parent FROM gone WHERE store = ? AND change >= ?"  # +: faster without the index
         removed_from = self._reader.database.column(query, store.store_number, (before.seq + 1) * CHANGES_PER_SEQ)
         of_files |= {inner(number) for number in removed_from if number in now.dates}
-        made_in = {_folder(folder) for folder in fresh}
-        return {folder for folder in fresh if _folder(folder) not in fresh} | (((changed - made_in) | of_files) - fresh)
+        return {folder for folder in fresh if _folder(folder) not in fresh} | ((changed | of_files) - fresh)
 
 
 def _folder(path: bytes) -> bytes:

@@ -110,7 +110,10 @@ def _content(
     writer: FeedWriter, store: DataStore, names: list[bytes], request: control_pb2.RestoreVersion
 ) -> tuple[feed_pb2.Content, int, int]:
     """(content, mtime, inode) of the version asked for."""
-    known = [one for one in list_versions(writer, request.path, request.owner) if not one.current]
+    versions = list_versions(writer, request.path, request.owner)
+    if request.seq and any(one.current and one.seq == request.seq for one in versions):
+        raise NotFound(f"that is the present version of {shown_path(request.path)}", "to copy it: collective cp")
+    known = [one for one in versions if not one.current]
     # programs truncate a file before they overwrite it: an empty version is restored only if asked for by number
     filled = [one for one in known if one.size_bytes] or known
     wanted = [one for one in known if one.seq == request.seq] if request.seq else filled[:1]

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from collective.catalog import Inline, Node, Reader, VersionReference
+from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured
@@ -23,7 +24,7 @@ from collective.transfer.api.listing import walk
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.version_stream import write_version
 
-KEPT_PART = 4  # `warm` leaves 1/KEPT_PART of the cache to mounts, for the beginnings of other films
+KEPT_PART = 3  # `warm` leaves 1/KEPT_PART of the cache: edges keep 1/4, and 1/16 stays free (cache_space)
 
 
 @dataclass
@@ -116,6 +117,8 @@ def _entries(reader: Reader, path: bytes, owner: str) -> Iterator[tuple[bytes, N
     this home may show those in the other member's folder."""
     tree, walked = reader.tree, set[bytes | None]()
     top = tree.resolve(path, owner or None)
+    if top.store_id is not None and not top.readable:
+        check_readable(reader.store(top.store_id), reader.own_domain)
     nested = [(tree.shown_path(one), tree.resolve(one.path, one.owner)) for one in nested_datastores(reader, top)]
     for start, node in [(path, top), *nested]:
         if node.store_id not in walked:

@@ -86,6 +86,8 @@ class MediaServers:
             for top, _ in self.settings.merged:
                 if (folder.own_path + b"/").startswith(top.rstrip(b"/") + b"/"):
                     yield os.fsdecode(folder.own_path[len(top.rstrip(b"/")) :]).lstrip("/")
+                elif folder.is_whole and top.startswith(folder.own_path + b"/"):
+                    yield ""
 
     def _tell(self, server: MediaServerConfig, folders: set[str]) -> set[str]:
         """The notifications that the server has not received yet."""
