@@ -99,7 +99,7 @@ class World:
         home = self.home(name)
         admission, enrolment = OfflineJoinService(catalog, home), EnrolmentService(catalog, home)
         recovery = cast(RecoveryService, None)  # tests/admission/test_recovery.py
-        return InviteService(catalog, home, admission, enrolment, recovery, forward, take)
+        return InviteService(catalog, home, admission, enrolment, recovery, forward, take, AsyncMock())
 
     def home(self, name: str, *endpoints: feed_pb2.Endpoint) -> AdmittingHome:
         root = self.federation.authority.certificate

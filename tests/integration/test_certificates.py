@@ -216,3 +216,26 @@ def test_years_in_steps_of_sixty_days(federation: Federation, tmp_path: Path, da
             fetch = partial(carol.run, "get", f"/media/stored-{day}", tmp_path / f"fetched-{day}")
             wait_for(lambda fetch=fetch: fetch().code == 0, f"carol to have it on day {day}")  # type: ignore[misc]
             assert (tmp_path / f"fetched-{day}").read_bytes() == content
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_a_home_that_can_dial_nobody_is_brought_its_certificates(federation: Federation, tmp_path: Path) -> None:
+    """A rented server, while the root's home is behind a router."""
+    clock = tmp_path / "clock"
+    clock.write_text("+0")
+    alice = federation.found("alice", prefix=following(clock), hidden=True)
+    server = federation.join("dora", prefix=following(clock))
+    server.start()
+    alice.name_peer(server)
+    alice.start()
+    federation.connected()
+    alice.stop()
+    server.stop()
+    clock.write_text("+4400d")
+    with ThreadPoolExecutor(1) as beside:
+        started = beside.submit(server.start)
+        wait_for(lambda: "certificate.not_renewed" in (server.path / "coordinator.log").read_text(), "its refusal")
+        alice.start()
+        started.result()
+    federation.connected(90)

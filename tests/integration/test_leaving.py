@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, free_ports, wait_for
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -133,3 +133,23 @@ def test_the_only_reachable_home_is_told_that_the_others_need_it(federation: Fed
     federation.connected()
     warning = "bob@media.collective, carol@media.collective may lose each other"
     wait_for(lambda: (warning in alice.run("federation", "leave").out) == is_only_relay, "the reverse connections")
+
+
+@pytest.mark.long
+def test_the_only_reachable_home_is_found_after_a_return_and_at_a_new_address(federation: Federation) -> None:
+    """It cannot dial bob. He asks for it at his start, and then once a minute."""
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob", hidden=True)
+    bob.start()
+    federation.connected()
+    alice.ok("federation", "leave", "--yes")
+    alice.ended()
+    wait_for(lambda: state_at(bob, "alice") == "left", "bob to hear it")
+    bob.stop()
+    alice.ports = free_ports(3)
+    bob.ports = free_ports(3)
+    alice.start("--come-back")
+    bob.name_peer(alice)
+    bob.start()
+    federation.connected(90)

@@ -188,6 +188,12 @@ class Home:
         line = self.coordinator.stdout.readline() if readable else ""
         assert line.startswith("ready"), f"{self.name} did not start:\n{(self.path / 'coordinator.log').read_text()}"
 
+    def name_peer(self, other: Home) -> None:
+        """Write the other home's address into this one's configuration, for its next start."""
+        config = json.loads((self.path / "config.json").read_text())
+        config.setdefault("network", {})["peers"] = [{"member": other.name, "endpoint": other.endpoint}]
+        (self.path / "config.json").write_text(json.dumps(config))
+
     def add_node(self) -> Home:
         """Enrol and start a node for a further disk as large as the first, and wait until it answers."""
         name = f"node-{len(self.nodes) + 2:02}"

@@ -43,6 +43,7 @@ class InviteService:
     recovery: RecoveryService
     forward: Forward
     take_entries: Callable[[str, bytes, Sequence[bytes]], Awaitable[int]]
+    take_authorities: Callable[[bytes, bytes], Awaitable[None]]  # the root's certificate and this home's CA
 
     async def answer(self, raw: bytes) -> bytes:
         """The answer to a question of a caller without a certificate. Raises nothing."""
@@ -75,6 +76,7 @@ class InviteService:
             case "renew":
                 reply.enrolment.CopyFrom(self.enrolment.renew(question.renew))
             case "authorities":
+                await self.take_authorities(question.offered_root, question.offered_member_ca)
                 for member in self.catalog.reader.members():
                     if member.domain == question.authorities:
                         reply.member_ca_certificate = member.ca_certificate.public_bytes(Encoding.DER)

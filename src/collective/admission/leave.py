@@ -108,7 +108,7 @@ class LeaveService:
             deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""
             until = f"until you return{deputy}"
             yield f"the federation's root key lies in this home: no member can be admitted or removed {until}"
-        yield "the others show this home as left and stop looking for it; nothing is deleted, here or there"
+        yield "the others show this home as left, and do not warn that it is silent; nothing is deleted, here or there"
 
 
 def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import click
 
-from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home
+from collective.cli.arguments import LET_SOMEBODY_IN, current_home
 from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
@@ -20,6 +20,7 @@ from collective.wire import control_pb2
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
 COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 OVER_REVERSE_CONNECTION = "over a reverse connection that this home keeps to it"
+NEW_ADDRESS = "and a home has a new address, the others name it in `network.peers` of their config.json."
 WITH_THIRD_HOME = {  # by the type of path; these work both ways
     "both-dial": "directly, introduced by a third home",
     "forwarded": "through a third home, whose upload sets the speed",
@@ -100,9 +101,11 @@ def _ports(
     if not any_peers:
         yield Check("ports", "ok", "no other home is connected yet")
     elif reach.nobody_outside:
-        yield Check("ports", "warning", NOBODY_REACHED, LET_SOMEBODY_IN)
+        what = "no other home answers, and no home has published an address outside its own network"
+        yield Check("ports", "warning", what, f"If they are running in other networks: {LET_SOMEBODY_IN}")
     else:
-        yield Check("ports", "warning", "no other home is there to try them", "are they running?")
+        mend = f"Are they running? If so, {NEW_ADDRESS} If the only home with an open port is gone: {LET_SOMEBODY_IN}"
+        yield Check("ports", "warning", "no other home is there to try them", mend)
 
 
 def _reached(answer: control_pb2.ReachAnswer, path_type: str) -> Check:

@@ -36,20 +36,24 @@ def ping(member: str, count: int) -> None:
     A star marks the path that this home uses.
     """
     home = current_home()
-    domain = _domain_of(home, member)
+    times, paths = run(_ping(home, _domain_of(home, member), count))
+    print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
+
+
+async def _ping(home: Home, domain: str, count: int) -> tuple[list[float], Paths]:
+    """(milliseconds of each ping, the paths). In one event loop: gRPC prints late results for a closed one."""
     times = []
     for _ in range(count):
         began = time.monotonic()
         try:
-            address = run(ping_member(home, domain, SystemClock()))
+            address = await ping_member(home, domain, SystemClock())
         except Unreachable:
             if not wants_json():
-                say_lines(path_lines(run(ask_paths(home)).get(domain, [])))  # and why each fails
+                say_lines(path_lines((await ask_paths(home)).get(domain, [])))  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
         say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
-    paths = run(ask_paths(home)).get(domain, [])
-    print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
+    return times, (await ask_paths(home)).get(domain, [])
 
 
 def _domain_of(home: Home, typed: str) -> str:

@@ -51,6 +51,9 @@ def _schedule(text: str) -> str:
     return text
 
 
+MemberName = Annotated[str, "name or domain", parsed_by(member)]
+
+
 class EndpointConfig(Section):
     """One address at which others reach this home. It may also be one text: `lan:192.168.1.10:8001`."""
 
@@ -84,13 +87,37 @@ class EndpointConfig(Section):
         return {**more, "type": endpoint.type, "address": endpoint.address, "lane": endpoint.data_address}
 
 
+def _endpoint(text: str) -> str:
+    """The text as it is, once it is understood. Raises: Misconfigured."""
+    parse_endpoint(text)
+    return text
+
+
+class PeerConfig(Section):
+    """An address of another home."""
+
+    member: MemberName = Field(description="Whose home it is.")
+    endpoint: Annotated[str, "endpoint", parsed_by(_endpoint)] = Field(
+        description="Where it is reached, written as for `--endpoint`: `alice.example.org:8001`."
+    )
+
+    def names(self, domain: str) -> bool:
+        """Whether it is about the member with this domain."""
+        return self.member in (domain, domain.partition(".")[0])
+
+
 class NetworkSection(Section):
-    """How other members reach this home."""
+    """How other members reach this home, and this home them."""
 
     endpoints: tuple[EndpointConfig, ...] | None = Field(
         default=None,
         description="The addresses that the other members are given. null: those that this machine has itself; an empty"
         " list: none.",
+    )
+    peers: tuple[PeerConfig, ...] = Field(
+        default=(),
+        description="Addresses of other homes that are dialled beside those that they published: for a home that has a"
+        " new address and cannot dial this one to say so.",
     )
     mdns: bool | None = Field(
         default=None,
@@ -187,7 +214,7 @@ class DataStoreConfig(Section):
     path: Annotated[str, "path in the library", parsed_by(datastore_path)] = Field(
         description="Where it stands in the library, such as `/media/movies`."
     )
-    owner: Annotated[str, "name or domain", parsed_by(member)] = Field(
+    owner: MemberName = Field(
         default="", description="The member whose home creates it; without it, the home that reads this file."
     )
     strategy: Annotated[Literal["media", "backup", "hybrid", ""], Word] = Field(

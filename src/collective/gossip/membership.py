@@ -14,6 +14,7 @@ An unanswered probe is repeated through helpers; then the member is suspected, a
 answers by a statement of a higher incarnation. Each member declares another one dead by its own clock and its own
 probes only. A member that gets neither answers nor refusals through its helpers assumes that it is slow itself, and
 waits longer. A dead member stays in the member list and is dialled again, with growing pauses, until it is removed.
+So is one that left, once a minute.
 
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard" (DSN-W 2018).
 """
@@ -37,6 +38,7 @@ TURN_SECONDS = 0.5  # how much later one of two asks than the other: more than a
 MOST_ROUND_TRIP_SECONDS = 5.0  # behind a modem's full buffer; a slower call stretches the timeouts no further
 SUSPECT_ROUND_TRIPS = 4  # a new connection, and a call over it
 OWN_PROBE_SECONDS = 60.0  # home routers forget connections that were idle for minutes; each member dials its own
+LEFT_PROBE_SECONDS = 60.0  # a member that comes back cannot dial those behind routers
 
 
 class State(StrEnum):
@@ -241,8 +243,7 @@ class Membership:
         moments = [probe.due for probe in self._probes.values()]
         for domain in self._not_alive:
             peer = self.peers[domain]
-            if peer.state is not State.LEFT:
-                moments.append(peer.probe_at)
+            moments.append(peer.probe_at)
             if peer.state in (State.SUSPECT, State.UNKNOWN):
                 moments.append(self._deadline(peer))
         return min([self._next_heartbeat, *moments])
@@ -260,12 +261,14 @@ class Membership:
             peer = self.peers[domain]
             if peer.state in (State.SUSPECT, State.UNKNOWN) and now >= self._deadline(peer):
                 actions += self._become(peer, State.DEAD, now)
-            if peer.state is State.LEFT or now < peer.probe_at or dials >= DIALS_AT_ONCE:
+            if now < peer.probe_at or dials >= DIALS_AT_ONCE:
                 continue
             dials += 1
             actions.append(self._probe(domain, now, counts=False))
             if peer.state is State.SUSPECT:
                 peer.probe_at = now + self._settings.second_look_seconds
+            elif peer.state is State.LEFT:
+                peer.probe_at = now + LEFT_PROBE_SECONDS
             else:
                 peer.probe_at = now + peer.backoff.next() * self._random.uniform(0.8, 1.0)
         return actions
@@ -373,6 +376,8 @@ class Membership:
             self._not_alive.add(peer.domain)
         if state is State.DEAD:
             peer.probe_at = now
+        if state is State.LEFT and old in REACHABLE:
+            peer.probe_at = now + LEFT_PROBE_SECONDS
         if state is State.UNKNOWN:
             peer.suspected_at = now
         self._ring = None

@@ -237,7 +237,8 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
             yield Finding(
                 "warning",
                 f"{domain} cannot be reached",
-                f"{dialled}collective ping {member_identity(domain)} tries it now",
+                f"{dialled}collective ping {member_identity(domain)} tries it now; if it has a new address, name that"
+                " in `network.peers` of config.json",
                 "member-down",
                 domain,
             )
@@ -279,7 +280,9 @@ def invited_notes(writer: FeedWriter, invited: Set[str]) -> Iterable[Finding]:
             yield Finding(
                 "note",
                 f"{member.domain} was admitted and has never connected",
-                f"start the coordinator there; if it is not to come: collective federation remove {member.domain}",
+                f"start the coordinator there; if it runs, collective ping {member_identity(member.domain)} shows which"
+                " address is dialled, and `network.peers` of config.json takes another;"
+                f" if it is not to come: collective federation remove {member.domain}",
                 "member-invited",
                 member.domain,
             )
@@ -456,8 +459,9 @@ def checking_findings(copies: int) -> Iterable[Finding]:
         )
 
 
-def certificate_findings(left_seconds: float) -> Iterable[Finding]:
-    """`left_seconds`: until the first certificate in the coordinator's chain expires."""
+def certificate_findings(left_seconds: float, *, needs_root: bool = False) -> Iterable[Finding]:
+    """`left_seconds`: until the first certificate in the coordinator's chain expires. `needs_root`: that of an
+    authority, which only the root's key renews, ends as well."""
     if left_seconds <= 0:
         yield Finding(
             "error",
@@ -469,6 +473,8 @@ def certificate_findings(left_seconds: float) -> Iterable[Finding]:
         yield Finding(
             "warning",
             f"the coordinator's certificate ends in {format_span(left_seconds)}",
-            "it renews itself where identity/member-ca.key lies in this home; the log says what failed",
+            "its authority ends too: the home that admits members has to run, or a deputy has to take over"
+            if needs_root
+            else "it renews itself where identity/member-ca.key lies in this home; the log says what failed",
             "certificate",
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +15,7 @@ from collective.catalog.proofs import failed_members
 from collective.catalog.retention.overflow import OverflowTotals, elsewhere
 from collective.gossip import State
 from collective.health.component_findings import (
+    CERTIFICATE_WARNING_SECONDS,
     certificate_findings,
     checking_findings,
     drain_notes,
@@ -330,7 +332,11 @@ class StatusService:
         yield from key_findings(self.catalog.reader, self.words_checked(), now)
         yield from key_notes(self.catalog.writer, self.history.key_backups)
         yield from hold_findings("the coordinator", self.loop())
-        yield from certificate_findings(min(self.credentials.ends().values()) - now)
+        ends = self.credentials.ends()
+        needs_root = (
+            min(ends.get(name, math.inf) for name in ("root-ca", "member-ca")) - now < CERTIFICATE_WARNING_SECONDS
+        )
+        yield from certificate_findings(min(ends.values()) - now, needs_root=needs_root)
         yield from self.returning.findings()
         yield from self.process_findings()
 

@@ -349,7 +349,13 @@ GUEST: Mapping[str, Method] = {
     "renew": Method(
         NOBODY, "a certificate of this home that is not revoked, and its key", "the same certificate, for longer"
     ),
-    "authorities": Method(NOBODY, "a member's domain", "that member's CA certificate, as it was last signed"),
+    "authorities": Method(
+        NOBODY,
+        "a member's domain",
+        "that member's CA certificate, as it was last signed",
+        "a check of two signatures, while this home's certificates have ended",
+        "then its root and CA, to newer ones that the root's key has signed",
+    ),
     "first_entries": Method(
         NOBODY, "entries that a new member signed", "", "a check of each signature", "that member's feed"
     ),

@@ -325,10 +325,15 @@ class GuestRequest(_message.Message):
     FIRST_ENTRIES_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     AUTHORITIES_FIELD_NUMBER: _builtins.int
+    OFFERED_ROOT_FIELD_NUMBER: _builtins.int
+    OFFERED_MEMBER_CA_FIELD_NUMBER: _builtins.int
     invite_id: _builtins.bytes
     """what does it give, and by whom"""
     authorities: _builtins.str
     """a member domain: its CA, and the root, as they were last signed"""
+    offered_root: _builtins.bytes
+    """With `authorities`: the same for the home that is asked, which may be unable to dial anybody. DER."""
+    offered_member_ca: _builtins.bytes
     @_builtins.property
     def join(self) -> Global___SignedJoin: ...
     @_builtins.property
@@ -343,10 +348,12 @@ class GuestRequest(_message.Message):
         first_entries: Global___FirstEntries | None = ...,
         renew: Global___RenewEnded | None = ...,
         authorities: _builtins.str = ...,
+        offered_root: _builtins.bytes = ...,
+        offered_member_ca: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "first_entries", b"first_entries", "invite_id", b"invite_id", "join", b"join", "question", b"question", "renew", b"renew"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "first_entries", b"first_entries", "invite_id", b"invite_id", "join", b"join", "question", b"question", "renew", b"renew"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "first_entries", b"first_entries", "invite_id", b"invite_id", "join", b"join", "offered_member_ca", b"offered_member_ca", "offered_root", b"offered_root", "question", b"question", "renew", b"renew"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["invite_id", "join", "first_entries", "renew", "authorities"]  # noqa: Y015
     _WhichOneofArgType_question: _TypeAlias = _typing.Literal["question", b"question"]  # noqa: Y015

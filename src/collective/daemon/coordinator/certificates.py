@@ -4,6 +4,7 @@ the root feed's home   signs the root and all member CAs again in time, and says
 every home             takes over what the root feed says, and renews the certificates of its components
 past the end           no member accepts this home: it asks them as a caller without a certificate. The root and its own
                        CA are public, and proven by the root's key. The answer's time shows when only a clock is wrong.
+                       Members that ask it for the time bring both along: it may be unable to dial them.
 """
 
 from __future__ import annotations
@@ -82,6 +83,12 @@ class Certificates:
             seconds = CHECK_SECONDS if rounds else FIRST_CHECK_SECONDS
             await until_next_check(self.credentials, self.catalog.clock, seconds, self._has_root_changed)
 
+    async def take_offered(self, root: bytes, member_ca: bytes) -> None:
+        """Keep newer authorities that a caller without a certificate has brought, while this home's have ended."""
+        if (root or member_ca) and not self.credentials.count(self.catalog.clock.wall()):
+            with contextlib.suppress(CollectiveError):  # anybody can send them, also to a mistaken address
+                self._note(await self.catalog.write(lambda: take_authorities(self.directory, root, member_ca)))
+
     def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it
             return self.catalog.reader.root_state() is not self._seen
@@ -146,7 +153,13 @@ class Certificates:
 
     async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
         places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]
-        question = admission_pb2.GuestRequest(authorities=self.catalog.own_domain).SerializeToString()
+        reader = self.catalog.reader
+        member = reader.active_members().get(domain)
+        question = admission_pb2.GuestRequest(
+            authorities=self.catalog.own_domain,
+            offered_root=reader.root_state().certificate,
+            offered_member_ca=member.ca_certificate.public_bytes(Encoding.DER) if member else b"",
+        ).SerializeToString()
         read = partial(decoded, admission_pb2.GuestReply)  # earlier versions answer with the time and an error
         try:
             reply = await ask_first_as_guest(places, question, read, (Unreachable, Corrupt))

@@ -58,10 +58,14 @@ class ConfigChanges:
                     wanted.path,
                 )
 
-        for name in self._unknown_machines():
+        unknown = dict.fromkeys(self._unknown_machines(), "alerts.not_always_on")
+        for peer in self.config.network.peers:
+            if not any(map(peer.names, self.catalog.reader.active_domains())):
+                unknown[peer.member] = "network.peers"
+        for name, key in unknown.items():
             yield Finding(
                 "note",
-                f"the configuration names {name} in alerts.not_always_on, and nothing here is called so",
+                f"the configuration names {name} in {key}, and nothing here is called so",
                 "collective status lists the members and storage nodes",
                 "config-name",
                 name,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -29,6 +30,7 @@ from collective.daemon.write_behind import HOME_WRITES
 from collective.health.history import HealthHistory
 from collective.identity import PeerIdentity, TrustStore, load_certificate
 from collective.net.data.dial import Dialer
+from collective.net.endpoints import parse_endpoint
 from collective.net.paths.table import PathTable
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
@@ -200,7 +202,7 @@ def open_context(
     heads.attach(nodes, f"{EMBEDDED_NODE}@{own_domain}" if node_disk else "")
     peer_directory = PeerDirectory(
         catalog.reader,
-        without_indirect(home.saved_peers()),
+        _known_endpoints(home, config, catalog.reader.active_domains()),
         lambda saved: HOME_WRITES.save("peers", lambda: home.save_peers(saved)),
     )
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
@@ -232,3 +234,14 @@ def open_context(
     )
     context.refresh_trust()
     return context
+
+
+def _known_endpoints(home: Home, config: CoordinatorConfig, members: Set[str]) -> dict[str, list[feed_pb2.Endpoint]]:
+    """Where other members are dialled at a start: the saved endpoints, then those of `network.peers`."""
+    known = without_indirect(home.saved_peers())
+    for peer in config.network.peers:
+        end = parse_endpoint(peer.endpoint)
+        for domain in filter(peer.names, members):
+            others = [saved for saved in known.get(domain, ()) if saved.grpc != end.address]
+            known[domain] = [*others, feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address)]
+    return known

@@ -65,7 +65,14 @@ class Membership:
         recovery = RecoveryService(catalog, home, self._answers)
         invites = InviteCommands(catalog, replace(home, endpoints=self._endpoints_for_guests))
         self.guests = InviteService(
-            catalog, home, admission, enrolment, recovery, forward=self._forward, take_entries=taker.take
+            catalog,
+            home,
+            admission,
+            enrolment,
+            recovery,
+            forward=self._forward,
+            take_entries=taker.take,
+            take_authorities=context.certificates.take_offered,
         )
         """Answers homes that have an invite and no certificate yet."""
         removal = RemovalService(catalog, home, withdrawal, withdrawal.unconfirmed)
