@@ -44,6 +44,7 @@ class World:
             raise Unreachable("the database is busy")
         finding = {"severity": "warning", "message": f"{BOB} cannot be reached", "mend": "", "kind": "member-down"}
         return {
+            "available": not self.is_away(),
             "findings": [{**finding, "subject": BOB}] if self.is_away() else [],
             "peers": [{"member": BOB, "state": "alive", "connected": not self.is_away()}],
             "datastores": [{"id": "films", "readable": True, "available": not self.is_away(), "unreadable_at_most": 0}],
