@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -195,6 +196,18 @@ def test_a_file_whose_hard_link_was_moved_before_it_is_removed(files: dict[str, 
     wait_for(lambda: clock.source.touch() or clock.source.stat().st_ctime_ns > max_ctime(files), "the next tick")
     removal.remove([replace(files["other-name"], same_file=b""), replace(files["still"], same_file=b"")])
     assert (removal.removed, removal.kept) == (2, 0)
+
+
+def test_a_file_stays_that_was_edited_after_its_hard_link_was_moved(
+    files: dict[str, LocalFile], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.daemon.commands.source_removal.SAME_MOMENT_NS", 20_000_000)
+    removal, kept = SourceRemoval(LeftOut()), files["still"]
+    removal.remove([replace(files["other-name"], same_file=b"")])
+    later_ns = time.time_ns() + 50_000_000
+    wait_for(lambda: kept.source.chmod(kept.status.st_mode) or kept.source.stat().st_ctime_ns > later_ns, "an edit")
+    removal.remove([replace(kept, same_file=b"")])
+    assert (removal.removed, removal.kept) == (1, 1)
 
 
 def max_ctime(files: dict[str, LocalFile]) -> int:

@@ -20,7 +20,7 @@ from collective.chunks.object_client import ObjectClient
 from collective.cli.status import _describe_copies
 from collective.core.address import parse_address
 from collective.core.errors import Unreachable
-from collective.daemon.coordinator.health_watch import HealthWatch
+from collective.daemon.coordinator.health_watch import AlertService, HealthWatch
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
@@ -101,11 +101,14 @@ def test_a_disk_that_was_missing_at_the_start_makes_files_unreadable_while_no_fr
 
 
 async def test_files_are_not_readable_again_because_the_last_friend_went(alice: Catalog) -> None:
-    service, alerts = status_service(alice), AsyncMock()
-    watch = HealthWatch(Mock(), service.history, Mock(), alerts, alice.clock, Mock())
-    for carol in (State.ALIVE, State.DEAD):
-        await watch.note(service.document([], peers(bob=State.DEAD, carol=carol)), 30.0)
-        assert "unreadable" in [finding.kind for finding in alerts.look.call_args.args[0]]
+    service, sender = status_service(alice), Mock(send=Mock(return_value=""))
+    sender.name = "webhook"
+    for carol in (State.ALIVE, State.DEAD):  # with a restart between
+        alerts = AlertService(ALICE, [sender], service.history.alerts, 600.0, Mock())
+        watch = HealthWatch(Mock(), service.history, Mock(), alerts, alice.clock, Mock())
+        for _ in range(3):
+            await watch.note(service.document([], peers(bob=State.DEAD, carol=carol)), 600.0)
+        assert service.history.alerts["webhook"].problems["unreadable", "/media"].told
 
 
 def test_an_absent_home_is_not_said_to_have_a_lost_file(alice: Catalog) -> None:

@@ -79,9 +79,14 @@ class AlertState:
     _pause: Backoff = field(default_factory=lambda: Backoff(60.0, 3600.0))
 
     def look(
-        self, findings: Iterable[Finding], elapsed_seconds: float, after_seconds: float = AFTER_SECONDS
+        self,
+        findings: Iterable[Finding],
+        elapsed_seconds: float,
+        after_seconds: float = AFTER_SECONDS,
+        unknown: Container[str] = (),
     ) -> DueAlerts:
-        """Take the current findings, `elapsed_seconds` after the last ones, and return the alerts that are due."""
+        """Take the current findings, `elapsed_seconds` after the last ones, and return the alerts that are due.
+        `unknown`: kinds that could not be checked, and so are not gone."""
         present = {_key_of(finding): finding for finding in findings}
         for name, finding in present.items():
             known = self.problems.get(name)
@@ -90,7 +95,7 @@ class AlertState:
             elif len(self.problems) < MOST_PROBLEMS:
                 self.problems[name] = Problem(finding)
         for name in self.problems.keys() - present.keys():
-            if _is_hidden(*name, present):
+            if name[0] in unknown or _is_hidden(*name, present):
                 continue
             gone = self.problems[name]
             if gone.told or gone.lasted_seconds >= after_seconds:

@@ -43,7 +43,7 @@ from collective.daemon.commands.many_files import (
     portions,
 )
 from collective.daemon.commands.portion_upload import PortionUpload, growth_bytes, nodes_have, open_upload
-from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
+from collective.daemon.commands.source_removal import RemovedLinks, SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
@@ -77,6 +77,7 @@ class PutOptions:
     exact: bool = False  # also store changes of type, split hard links and removed extended attributes
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
+    removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
 
 
 @dataclass
@@ -181,7 +182,7 @@ async def put_path(
     removal = None
     if options.move:
         check_may_move(source, home.path)
-        removal = SourceRemoval(result.left_out)
+        removal = SourceRemoval(result.left_out, options.removed_links)
     judge = judge_own_folders(home, source)
     files = await asyncio.to_thread(Spool, home.path, read_tree(source, path, result.left_out, result.failures, judge))
     progress = Progress(sum(file.size_bytes for file in files), advance)

@@ -36,20 +36,46 @@ from collective.daemon.commands.many_files import LeftOut
 
 PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two seconds
 LINKED_FILES_AT_MOST = 200_000  # of which names were removed; past that, the further names wait for the next run
+SAME_MOMENT_NS = 1_000_000_000  # some file systems keep whole seconds
+
+
+class RemovedLinks:
+    """When one command removed names of files that have further names. That changes their ctime, as an edit does."""
+
+    def __init__(self) -> None:
+        self._times: dict[tuple[int, ...], list[tuple[int, int]]] = BoundedMap(LINKED_FILES_AT_MOST)
+
+    def note(self, listed: os.stat_result, folder: Path) -> None:
+        """A name in this folder was just removed. On a share the folder's ctime tells the server's time."""
+        here_ns = there_ns = time.time_ns()
+        with suppress(OSError):
+            there_ns = folder.stat().st_ctime_ns
+        self._times.setdefault(self._key(listed), []).append((here_ns, there_ns))
+
+    def explain(self, listed: os.stat_result, status: os.stat_result) -> bool:
+        """Whether these removals account for a file's link count and ctime."""
+        times = self._times.get(self._key(listed), [])
+        return 0 < listed.st_nlink - status.st_nlink <= len(times) and any(
+            abs(status.st_ctime_ns - time_ns) <= SAME_MOMENT_NS for both in reversed(times) for time_ns in both
+        )
+
+    @staticmethod
+    def _key(listed: os.stat_result) -> tuple[int, ...]:
+        """What the names of one file have in common; in a pool not the inode number."""
+        return listed.st_dev, listed.st_size, listed.st_mtime_ns, listed.st_ctime_ns
 
 
 class SourceRemoval:
     """Removes what was stored. `removed` and `kept` count files and links; why some stay is listed in `left_out`."""
 
-    def __init__(self, left_out: LeftOut) -> None:
+    def __init__(self, left_out: LeftOut, links: RemovedLinks | None = None) -> None:
         self._left_out = left_out
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
         self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
         self._first_names: dict[bytes, LocalFile] = {}  # stored; deleted after their last hard link
-        # Names removed so far, by what the names of one file had in common when listed: in a pool not the inode number.
-        self._unlinked: dict[tuple[int, ...], int] = BoundedMap(LINKED_FILES_AT_MOST)
+        self._links = links or RemovedLinks()
         self.removed = 0
         self.kept = 0
 
@@ -141,16 +167,13 @@ class SourceRemoval:
             if not has_no_writer:
                 return "a program has it open for writing"
             status, listed = os.lstat(file.source), file.status
-            key = listed.st_dev, listed.st_size, listed.st_mtime_ns, listed.st_ctime_ns
-            # Tag editors and encrypted containers change only the ctime. So does the removal of another name, which
-            # explains it if this run did that, after the same check.
-            has_own_cause = 0 < listed.st_nlink - status.st_nlink <= self._unlinked.get(key, 0)
-            is_touched = status.st_ctime_ns != listed.st_ctime_ns and not has_own_cause
+            # tag editors and encrypted containers change only the ctime
+            is_touched = status.st_ctime_ns != listed.st_ctime_ns and not self._links.explain(listed, status)
             if is_touched or identity(status) != identity(listed):
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
             if status.st_nlink > 1:
-                self._unlinked[key] = self._unlinked.get(key, 0) + 1
+                self._links.note(listed, file.source.parent)
         return ""
 
 

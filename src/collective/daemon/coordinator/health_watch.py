@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -61,12 +61,15 @@ class AlertService:
             if (name := "/".join(gone.split("/")[:3])) in names:  # earlier releases stored the path of a URL too
                 self.states.setdefault(name, state)
 
-    async def look(self, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
+    async def look(self, findings: Sequence[Finding], elapsed_seconds: float, unknown: Container[str] = ()) -> bool:
         """Take the current findings, `elapsed_seconds` after the last ones, and send the alerts that are due. Returns
-        whether a message was accepted."""
-        return any(await asyncio.gather(*(self._send_alerts(one, findings, elapsed_seconds) for one in self.senders)))
+        whether a message was accepted. `unknown`: as `AlertState.look` takes it."""
+        sending = (self._send_alerts(one, findings, elapsed_seconds, unknown) for one in self.senders)
+        return any(await asyncio.gather(*sending))
 
-    async def _send_alerts(self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
+    async def _send_alerts(
+        self, sender: AlertSender, findings: Sequence[Finding], elapsed_seconds: float, unknown: Container[str]
+    ) -> bool:
         state = self.states.setdefault(sender.name, AlertState())
         if late := self._overdue.get(sender.name):  # it may yet be accepted, and must not be repeated then
             due, call = late
@@ -75,7 +78,7 @@ class AlertService:
             del self._overdue[sender.name]
         else:
             others = [one for one in findings if one.subject != sender.name]  # it cannot report its own failure
-            if not (due := state.look(others, elapsed_seconds, self.after_seconds)):
+            if not (due := state.look(others, elapsed_seconds, self.after_seconds, unknown)):
                 return False
         try:
             missed = call.result() if late else await self._send(sender, due)
@@ -126,7 +129,6 @@ class HealthWatch:
     alerts: AlertService
     clock: Clock
     observer: Observer
-    _unreadable: list[Finding] = field(default_factory=list)  # of the last report that knew what can be read
 
     async def run(self) -> None:
         """Check until cancelled, then save the history. Neither a failed check nor a full disk ends it."""
@@ -165,8 +167,5 @@ class HealthWatch:
         members = {peer["member"]: peer["connected"] for peer in report["peers"] if peer["state"] != "invited"}
         self.history.note(self.clock.wall(), elapsed_seconds, stores, members)
         findings = [Finding.read(row) for row in report["findings"]]
-        if report["available"] is None:  # a home without storage reaches no other: nothing has got better
-            findings += self._unreadable
-        else:
-            self._unreadable[:] = [one for one in findings if one.kind in COPIES_AWAY]
-        return await self.alerts.look(findings, elapsed_seconds)
+        unknown = COPIES_AWAY if report["available"] is None else ()  # a home without storage reaches no other
+        return await self.alerts.look(findings, elapsed_seconds, unknown)
