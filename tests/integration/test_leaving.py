@@ -136,20 +136,24 @@ def test_the_only_reachable_home_is_told_that_the_others_need_it(federation: Fed
 
 
 @pytest.mark.long
-def test_the_only_reachable_home_is_found_after_a_return_and_at_a_new_address(federation: Federation) -> None:
-    """It cannot dial bob. He asks for it at his start, and then once a minute."""
+@pytest.mark.parametrize("leaves", [True, False])
+def test_the_only_reachable_home_is_found_at_a_new_address(federation: Federation, leaves: bool) -> None:
+    """It cannot dial bob. If it has left, he asks for it at his start, and then once a minute."""
     alice = federation.found("alice")
     alice.start()
     bob = federation.join("bob", hidden=True)
     bob.start()
     federation.connected()
-    alice.ok("federation", "leave", "--yes")
-    alice.ended()
-    wait_for(lambda: state_at(bob, "alice") == "left", "bob to hear it")
+    if leaves:
+        alice.ok("federation", "leave", "--yes")
+        alice.ended()
+        wait_for(lambda: state_at(bob, "alice") == "left", "bob to hear it")
+    else:
+        alice.stop()
     bob.stop()
     alice.ports = free_ports(3)
     bob.ports = free_ports(3)
-    alice.start("--come-back")
+    alice.start(*["--come-back"] * leaves)
     bob.name_peer(alice)
     bob.start()
     federation.connected(90)

@@ -20,7 +20,7 @@ from collective.wire import control_pb2
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
 COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 OVER_REVERSE_CONNECTION = "over a reverse connection that this home keeps to it"
-NEW_ADDRESS = "and a home has a new address, the others name it in `network.peers` of their config.json."
+NEW_ADDRESS = "If a home has a new address, the others name it in `network.peers` of their config.json."
 WITH_THIRD_HOME = {  # by the type of path; these work both ways
     "both-dial": "directly, introduced by a third home",
     "forwarded": "through a third home, whose upload sets the speed",
@@ -104,7 +104,7 @@ def _ports(
         what = "no other home answers, and no home has published an address outside its own network"
         yield Check("ports", "warning", what, f"If they are running in other networks: {LET_SOMEBODY_IN}")
     else:
-        mend = f"Are they running? If so, {NEW_ADDRESS} If the only home with an open port is gone: {LET_SOMEBODY_IN}"
+        mend = f"Are they running? {NEW_ADDRESS} If the only home with an open port is gone: {LET_SOMEBODY_IN}"
         yield Check("ports", "warning", "no other home is there to try them", mend)
 
 

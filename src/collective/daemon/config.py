@@ -98,7 +98,7 @@ class PeerConfig(Section):
 
     member: MemberName = Field(description="Whose home it is.")
     endpoint: Annotated[str, "endpoint", parsed_by(_endpoint)] = Field(
-        description="Where it is reached, written as for `--endpoint`: `alice.example.org:8001`."
+        description="Where it is reached, such as `alice.example.org:8001` or `lan:192.168.1.10:8001`."
     )
 
     def names(self, domain: str) -> bool:

@@ -60,7 +60,7 @@ class ConfigChanges:
 
         unknown = dict.fromkeys(self._unknown_machines(), "alerts.not_always_on")
         for peer in self.config.network.peers:
-            if not any(map(peer.names, self.catalog.reader.active_domains())):
+            if not any(map(peer.names, self.catalog.reader.active_domains() - {self.catalog.own_domain})):
                 unknown[peer.member] = "network.peers"
         for name, key in unknown.items():
             yield Finding(

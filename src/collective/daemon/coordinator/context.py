@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -202,8 +201,9 @@ def open_context(
     heads.attach(nodes, f"{EMBEDDED_NODE}@{own_domain}" if node_disk else "")
     peer_directory = PeerDirectory(
         catalog.reader,
-        _known_endpoints(home, config, catalog.reader.active_domains()),
+        without_indirect(home.saved_peers()),
         lambda saved: HOME_WRITES.save("peers", lambda: home.save_peers(saved)),
+        configured=partial(_configured_endpoints, config),
     )
     paths.known, paths.is_current = peer_directory.kinds, peer_directory.is_current
     dial_coordinator = partial(dial, handlers=punch_handlers(lambda: peer_directory.traversal))
@@ -236,12 +236,7 @@ def open_context(
     return context
 
 
-def _known_endpoints(home: Home, config: CoordinatorConfig, members: Set[str]) -> dict[str, list[feed_pb2.Endpoint]]:
-    """Where other members are dialled at a start: the saved endpoints, then those of `network.peers`."""
-    known = without_indirect(home.saved_peers())
-    for peer in config.network.peers:
-        end = parse_endpoint(peer.endpoint)
-        for domain in filter(peer.names, members):
-            others = [saved for saved in known.get(domain, ()) if saved.grpc != end.address]
-            known[domain] = [*others, feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address)]
-    return known
+def _configured_endpoints(config: CoordinatorConfig, domain: str) -> list[feed_pb2.Endpoint]:
+    """What `network.peers` names for a member."""
+    named = (parse_endpoint(peer.endpoint) for peer in config.network.peers if peer.names(domain))
+    return [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in named]

@@ -1,7 +1,7 @@
 """The peer directory: the addresses of each member.
 
 Endpoints come from three sources, the freshest first: what a peer reported when it connected, its member record in its
-member feed, and the bundle or the configuration. An address at which a member answered although it did not report it
+member feed or the bundle, and `network.peers`. An address at which a member answered although it did not report it
 (transfer/peers/discovery) comes before these, until it fails; the only one known stays. The directory is kept across
 restarts through `save`; other processes of the home read what the coordinator saved since (`saved_since`). The address
 of this home's own coordinator is known locally (`own`), and comes first.
@@ -40,10 +40,12 @@ class PeerDirectory:
         save: Callable[[Saved], None] = lambda saved: None,
         own: Callable[[], Iterable[feed_pb2.Endpoint]] = tuple,
         saved_since: Callable[[], Saved | None] = lambda: None,
+        configured: Callable[[str], Iterable[feed_pb2.Endpoint]] = lambda domain: (),
     ) -> None:
         self._catalog = catalog
         self._save = save
         self._own = own
+        self._configured = configured
         self._saved_since = saved_since
         self._published: dict[str, list[feed_pb2.Endpoint]] = {domain: list(ends) for domain, ends in saved.items()}
         self._saved: Saved = {}
@@ -117,7 +119,7 @@ class PeerDirectory:
         elif self.traversal is not None:
             indirect = self.traversal.endpoints()
         unique: dict[str, feed_pb2.Endpoint] = {}
-        for endpoint in [*met, *ordered(self._named(domain)), *indirect]:
+        for endpoint in [*met, *ordered(self._named(domain)), *self._configured(domain), *indirect]:
             unique.setdefault(endpoint.grpc, endpoint)
         return list(unique.values())
 
