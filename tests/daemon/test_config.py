@@ -10,6 +10,7 @@ import pytest
 
 from collective.core.errors import Misconfigured
 from collective.daemon.config import (
+    CoordinatorConfig,
     config_warnings,
     load_coordinator_config,
     load_node_config,
@@ -321,3 +322,11 @@ def test_a_user_without_a_home_directory_needs_only_the_home_option(monkeypatch:
     assert HomeFolder(Path("/srv/c")).command_line == "collective --home /srv/c"
     with pytest.raises(Misconfigured, match="no home directory"):
         default_home({})
+
+
+def test_a_saved_endpoint_names_its_data_port_only_where_that_differs(tmp_path: Path) -> None:
+    config = CoordinatorConfig.model_validate({"network": {"endpoints": ["a.example:8001", "b.example:8001,8002"]}})
+    save_config(tmp_path / "config.json", config)
+    saved = json.loads((tmp_path / "config.json").read_text())
+    assert [one.get("lane") for one in saved["network"]["endpoints"]] == [None, "b.example:8002"]
+    assert CoordinatorConfig.model_validate(saved) == config

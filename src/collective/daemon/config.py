@@ -15,7 +15,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import AliasChoices, Field, model_validator
+from pydantic import AliasChoices, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from collective.core.address import parse_pattern
 from collective.core.errors import CollectiveError
@@ -85,6 +85,11 @@ class EndpointConfig(Section):
             raise ValueError(error.message) from error
         more = value if isinstance(value, dict) else {}
         return {**more, "type": endpoint.type, "address": endpoint.address, "lane": endpoint.data_address}
+
+    @model_serializer(mode="wrap")
+    def _without_same_lane(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """A user who corrects `address` in the file must not leave the old one behind."""
+        return {key: value for key, value in serialize(self).items() if (key, value) != ("lane", self.address)}
 
 
 def _endpoint(text: str) -> str:

@@ -31,10 +31,7 @@ class Reachability:
 
     def settings(self) -> dict[str, object]:
         """As the section `network` of the configuration."""
-        named = [
-            {"type": end.type, "address": end.grpc, **({"lane": end.lane} if end.lane != end.grpc else {})}
-            for end in self.endpoints or ()
-        ]
+        named = [{"type": end.type, "address": end.grpc, "lane": end.lane} for end in self.endpoints or ()]
         return {"endpoints": None if self.endpoints is None else named, "open_ports": self.open_ports}
 
 
