@@ -22,7 +22,7 @@ services:
       - /mnt/storage/alice:/storage
       - ./configs/alice:/configs
     healthcheck:
-      test: ["CMD", "python3", "-c", "import urllib.request as web; web.urlopen('http://127.0.0.1:9090/healthz', timeout=5)"]
+      test: ["CMD", "python3", "-c", "import urllib.request as web; web.build_opener(web.ProxyHandler({})).open('http://127.0.0.1:9090/healthz', timeout=5)"]
       start_period: 60s
     init: true
     restart: unless-stopped

@@ -1,9 +1,9 @@
-# Alert rules for Prometheus: rule_files in prometheus.yml names this file. The job that asks the homes is "collective".
+# Alert rules for Prometheus: rule_files in prometheus.yml names this file. The jobs that ask the homes begin with "collective".
 groups:
   - name: collective
     rules:
       - alert: CollectiveNotRunning
-        expr: up{job="collective"} == 0
+        expr: up{job=~"collective.*"} == 0
         for: 10m
         labels: {severity: critical}
         annotations:

@@ -47,10 +47,10 @@ def test_a_request_to_join_prints_its_file(tmp_path: Path) -> None:
 def test_verifying_the_audit_log_prints_its_lines(home: Path) -> None:
     before = printed(home, "audit", "--verify")["verified_lines"]
     printed(home, "datastore", "create", "/photos")
-    assert printed(home, "audit", "--verify") == {"verified_lines": before + 1}
+    assert printed(home, "audit", "--verify")["verified_lines"] == before + 1
     (home / "audit.jsonl").rename(home / "audit.older.jsonl")
     printed(home, "datastore", "create", "/films")
-    assert printed(home, "audit", "--verify") == {"verified_lines": before + 2}
+    assert printed(home, "audit", "--verify")["verified_lines"] == before + 2
     assert [entry["path"] for entry in printed(home, "audit")["entries"][-2:]] == ["/photos", "/films"]
 
 

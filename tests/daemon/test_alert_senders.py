@@ -25,6 +25,7 @@ from cryptography.x509.oid import NameOID
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.alert_senders import AlertSender, alert_senders
+from collective.daemon.config import load_coordinator_config
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.health_watch import AlertService
 from collective.health import Finding
@@ -297,17 +298,29 @@ def test_apprise_without_anybody_to_tell_is_no_success(receiver: Receiver) -> No
 
 
 @pytest.mark.parametrize("receiver", [Hook], indirect=True)
-async def test_apprise_is_not_asked_again_when_it_reached_some(receiver: Receiver) -> None:
-    """Those would get the same message every hour. `status` says that others were missed."""
+async def test_apprise_is_asked_again_when_an_address_failed(receiver: Receiver) -> None:
+    """It may have been the only one."""
     hook = {"type": "apprise", "url": f"http://127.0.0.1:{receiver.server_address[1]}/notify/home"}
     config = AlertsSection.model_validate({"webhooks": [hook]})
     service = AlertService("alice.media.collective", list(alert_senders(config)), {}, 600, SILENT)
     receiver.answer = 424
     assert not await service.look([HOSTILE], 0)
-    assert await service.look([HOSTILE], 600)
-    assert not await service.look([HOSTILE], 7200)
-    assert len(receiver.got) == 1
-    assert [finding.kind for finding in service.findings()] == ["alerts-missed"]
+    assert not await service.look([HOSTILE], 600)
+    assert [finding.kind for finding in service.findings()] == ["alerts-failed"]
+    receiver.answer = 200
+    assert await service.look([HOSTILE], 60)
+    assert (len(receiver.got), service.findings()) == (2, [])
+
+
+@pytest.mark.parametrize("url", ["https://alice:Pa#SECRET@ntfy.example.org/topic", "ntfy://ntfy.sh/SECRET"])
+def test_a_wrong_url_is_not_repeated_in_the_error(tmp_path: Path, url: str) -> None:
+    """The error goes to the log, and to `status`."""
+    config = tmp_path / "config.json"
+    config.write_text(json.dumps({"alerts": {"webhooks": [{"type": "ntfy", "url": url}]}}))
+    with pytest.raises(CollectiveError, match=r"line 1: alerts\.webhooks\.0\.url") as caught:
+        load_coordinator_config(config, {})
+    assert "SECRET" not in str(caught.value)
+    assert ("percent-encode" in caught.value.hint) == ("@" in url)
 
 
 @pytest.mark.parametrize(

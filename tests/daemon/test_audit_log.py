@@ -21,10 +21,11 @@ from collective.cli.main import main
 from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound
 from collective.daemon import audit_log
-from collective.daemon.audit_log import AuditLog, audited, read_audit, verify_audit
+from collective.daemon.audit_log import AuditLog, read_audit, verify_audit
+from collective.daemon.auditor import ADMINISTRATIVE, audited
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net.methods import RPC, Caller
-from collective.wire import control_pb2
+from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 
 @pytest.fixture(autouse=True)
@@ -170,7 +171,7 @@ def test_what_was_set_is_noted(tmp_path: Path) -> None:
 def test_every_command_that_changes_something_is_noted() -> None:
     """But for changes of files, whose authors the feeds name, and pins, which lose nothing."""
     changing = {name.partition("/")[2] for name, one in RPC.items() if name.startswith("Control/") and one.changes}
-    assert changing - audit_log.ADMINISTRATIVE == {"Commit", "Pin"}
+    assert changing - ADMINISTRATIVE == {"Commit", "Pin"}
 
 
 @pytest.mark.parametrize(("waits_for", "outcome"), [([], "done"), (["bob is away"], "incomplete: bob is away")])
@@ -312,3 +313,60 @@ def test_damaged_lines_do_not_hide_the_others(tmp_path: Path, capsys: pytest.Cap
     (tmp_path / "audit.jsonl").write_text("\n".join([*damaged, line]))
     main(["--home", str(tmp_path), "audit", "--since", "1d"])
     assert capsys.readouterr().out == "2999-01-01T00:00:00Z  Leave\n"
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    (tmp_path / "identity").mkdir()
+    (tmp_path / "identity" / "coord.crt").touch()
+    log = AuditLog(tmp_path, ManualClock())
+    log.note("GrantRights", by="coord@alice.media.collective", path="/media", subject="bob@media.collective")
+    log.note("file.moved", by="client@bob.media.collective", path="/media/a", new_path="/media/films/b")
+    log.note("file.opened", by="client@bobby.media.collective", path="/media/bob")
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [
+        *(
+            (f"--member={name}", "GrantRights file.moved")
+            for name in ("Bob", "bob@media.collective", "bob.media.collective")
+        ),
+        ("--member=ob", ""),
+        ("--path=media/films/", "file.moved"),
+        ("--path=/", "GrantRights file.moved file.opened"),
+    ],
+)
+def test_entries_are_found_however_people_write_a_name(
+    home: Path, capsys: pytest.CaptureFixture[str], option: str, expected: str
+) -> None:
+    main(["--home", str(home), "audit", option])
+    assert [line.split()[1] for line in capsys.readouterr().out.splitlines()] == expected.split()
+
+
+def test_a_missing_beginning_is_found(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """And the printed hash is the one that the next line carries."""
+    main(["--home", str(home), "audit", "--verify", "--json"])
+    AuditLog(home, ManualClock()).note("Leave")
+    assert json.loads(capsys.readouterr().out) == {"verified_lines": 3, "last_hash": entries(home)[-1]["previous"]}
+    (home / "audit.jsonl").write_bytes(b"".join([*read_audit(home)][1:]))
+    with pytest.raises(SystemExit):
+        main(["--home", str(home), "audit", "--verify"])
+    assert "are missing" in capsys.readouterr().err
+
+
+def test_the_rights_of_an_invite_and_settings_are_noted(tmp_path: Path) -> None:
+    async def answer(caller: Caller, request: Message) -> Message:
+        return request
+
+    grant = admission_pb2.InviteGrant(path=b"/media", rights=[feed_pb2.READ, feed_pb2.WRITE])
+    requests = {
+        "CreateInvite": admission_pb2.CreateInviteRequest(grants=[grant]),
+        "CreateDataStore": control_pb2.CreateDataStoreRequest(metadata={"backup_within": "2d"}),
+    }
+    handlers = audited(dict.fromkeys(requests, answer), AuditLog(tmp_path, ManualClock()), "alice", lambda *_: "")
+    for name, request in requests.items():
+        asyncio.run(handlers[name](Caller(None), request))
+    invite, setting = entries(tmp_path)
+    assert (invite["grants"], setting["metadata"]) == (["/media:read+write"], ["backup_within:2d"])

@@ -330,3 +330,13 @@ def test_a_saved_endpoint_names_its_data_port_only_where_that_differs(tmp_path: 
     saved = json.loads((tmp_path / "config.json").read_text())
     assert [one.get("lane") for one in saved["network"]["endpoints"]] == [None, "b.example:8002"]
     assert CoordinatorConfig.model_validate(saved) == config
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "remedy"),
+    [("STORAGE_PATH", '"/storage"', "quotation marks"), ("MEMBER_DOMAIN", "alice", "alice.media.collective")],
+)
+def test_slips_in_a_compose_file_are_refused(tmp_path: Path, name: str, value: str, remedy: str) -> None:
+    with pytest.raises(Misconfigured, match=name) as caught:
+        load_coordinator_config(tmp_path / "config.json", {name: value})
+    assert remedy in caught.value.hint

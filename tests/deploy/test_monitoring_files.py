@@ -98,3 +98,12 @@ def test_a_mount_point_that_is_not_utf8_does_not_fail_the_scrape() -> None:
     findings = [{"kind": "mount-ended", "subject": "/mnt/f\udcfcr", "severity": "error"}]
     scrape = _Scrape(families({**REPORT, "findings": findings}, {}, [], {}), b"")
     assert b'subject="/mnt/f' in generate_latest(scrape)
+
+
+def test_a_home_without_the_key_expects_no_backup() -> None:
+    """It cannot see when the last one was made."""
+    stores = [
+        {"path": f"/{key}", "owner": "alice", "readable": key, "backup_within_seconds": 9} for key in (True, False)
+    ]
+    found = {metric.name: metric for metric in families({**REPORT, "datastores": stores}, {}, [], {})}
+    assert [sample.labels["datastore"] for sample in found["collective_backup_within_seconds"].samples] == ["/True"]

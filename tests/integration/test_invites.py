@@ -67,6 +67,28 @@ def test_access_after_a_confirmation(federation: Federation) -> None:
 
 
 @pytest.mark.long
+def test_the_owner_sees_who_removed_a_file(federation: Federation, tmp_path: Path) -> None:
+    alice, bob = federation.found("alice"), federation.home("bob")
+    alice.start()
+    alice.ok("datastore", "create", "/family", "--replicas", "1")
+    (tmp_path / "taxes").mkdir()
+    (tmp_path / "taxes" / "a.pdf").write_text("a")
+    alice.ok("put", tmp_path / "taxes", "/family/")
+    code = invite(alice, "--datastores", "/family:write")
+    bob.ok("federation", "join", "--invite", code, "--member", "bob", *bob.endpoint_option)
+    alice.ok("datastore", "grant", "/family", "delete", "bob@media.collective")
+    bob.start()
+    wait_for(lambda: bob.run("mv", "/family/taxes/a.pdf", "/family/taxes/b.pdf").code == 0, "bob's rights")
+    bob.ok("rm", "-r", "/family/taxes")
+    found = alice.ok("audit", "--member", "bob@media.collective", "--path", "/family/taxes", "--json").json["entries"]
+    assert [(one["event"], one["path"], one.get("new_path")) for one in found] == [
+        ("file.moved", "/family/taxes/a.pdf", "/family/taxes/b.pdf"),
+        ("file.removed", "/family/taxes/b.pdf", None),
+        ("file.removed", "/family/taxes", None),
+    ]
+
+
+@pytest.mark.long
 def test_an_interrupted_join_goes_on(federation: Federation) -> None:
     """bob invites while alice's home, which admits, is away: `coordinator` finishes what Ctrl-C stopped."""
     alice = federation.found("alice")

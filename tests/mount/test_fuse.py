@@ -215,7 +215,7 @@ async def test_failing_bytes_are_an_error_and_the_mount_lives_on(
             assert await errno_of((directory / "film").read_bytes) == errno.EIO
         (told,) = observer.named("mount.call_failed")  # type: ignore[attr-defined]
         assert (told["operation"], told["reason"]) == ("read", "a segment is not what its hash says")
-        assert told["hint"] == "repair it"
+        assert (told["hint"], told["path"]) == ("repair it", "/film")
         sources.failure = None
         assert await away((directory / "film").read_bytes) == pattern_bytes(1, MIB)
 

@@ -16,7 +16,8 @@ from collective.catalog.permissions import Verdict
 from collective.core.errors import Corrupt
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
-from collective.daemon.audit_log import AuditLog, audited
+from collective.daemon.audit_log import AuditLog
+from collective.daemon.auditor import audited
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import FederationService

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import datetime
 import json
+import re
+from collections import deque
+from hashlib import sha256
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import click
@@ -14,10 +18,11 @@ from collective.cli.calls import own_domain
 from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
 from collective.core.sizes import format_count, parse_duration
-from collective.daemon.audit_log import OLDER, RECENT, read_audit, verify_audit
+from collective.daemon.audit_log import OLDER, RECENT, has_all_files, read_audit, verify_audit
 from collective.daemon.runtime import SystemClock
 
 LINKS = ("previous", "source")  # to other lines
+PATHS = ("path", "new_path")
 HIDDEN = ("time", "event", "by", "outcome", *LINKS)
 
 
@@ -25,27 +30,21 @@ HIDDEN = ("time", "event", "by", "outcome", *LINKS)
 @click.option("--member", default="", metavar="NAME", help="Only entries that name this member.")
 @click.option("--path", default="", metavar="PATH", help="Only entries about this path and what is below it.")
 @click.option("--since", default="", metavar="TIME", help="Only entries of the last 7d, 12h, …")
-@click.option("--verify", is_flag=True, help="Check that no line of the log was changed or removed.")
+@click.option("--verify", is_flag=True, help="Check that each line of the log follows the one before.")
 @json_option
 def audit(member: str, path: str, since: str, verify: bool) -> None:
-    """Show who changed rights, invites and members, and which files other members opened or were refused."""
+    """Show who changed rights, invites and members, and which files other members opened, removed or moved."""
     home = current_folder()
     home.check()
-    logs = [read_audit(home.path, name) for name in (OLDER, RECENT)]
     if verify:
-        count = 0
-        for verified, broken in map(verify_audit, logs):
-            if broken:
-                raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
-            count += verified
-        note(f"{format_count(count, 'line')}, each as it was written")
-        print_result({"verified_lines": count})
+        _verify(home.path)
         return
+    path = path and f"/{path.strip('/')}"
     if "@" in path:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
     earliest = SystemClock().wall() - parse_duration(since) if since else 0.0
     found = []
-    for line in chain(*logs):
+    for line in chain(read_audit(home.path, OLDER), read_audit(home.path, RECENT)):
         try:
             document: dict[str, Any] = json.loads(line)
             moment = datetime.datetime.fromisoformat(document["time"]).timestamp()
@@ -53,7 +52,24 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
             continue  # `--verify` names it
         if "event" in document and moment >= earliest and _is_about(document, member, path):
             found.append(document)
+    if path and not found:
+        note(f"no entry is about {path}; paths are those of `collective ls`, as they were at the time")
     print_result({"entries": found}, map(_line, found))
+
+
+def _verify(folder: Path) -> None:
+    """Raises: Corrupt."""
+    count = 0
+    for name in (OLDER, RECENT):
+        verified, broken = verify_audit(read_audit(folder, name), from_start=has_all_files(folder, name))
+        if broken:
+            raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
+        count += verified
+    last_hash = "".join(sha256(line).hexdigest() for line in deque(read_audit(folder), maxlen=1))
+    note(f"{format_count(count, 'line')}, each following the one before" if count else "the audit log is empty")
+    if last_hash:
+        note(f"a changed or cut end shows only against a hash that you kept; the last line has {last_hash}")
+    print_result({"verified_lines": count, "last_hash": last_hash})
 
 
 def _line(document: dict[str, Any]) -> str:
@@ -63,10 +79,20 @@ def _line(document: dict[str, Any]) -> str:
 
 
 def _is_about(document: dict[str, Any], member: str, path: str) -> bool:
-    if member and not any(member.lower() in str(value).lower() for key, value in document.items() if key not in LINKS):
+    if member and not _names_member(document, member):
         return False
-    there = str(document.get("path", ""))
-    return not path or there == path or there.startswith(path.rstrip("/") + "/")
+    return not path or any(f"{document.get(key)}/".startswith(path.rstrip("/") + "/") for key in PATHS)
+
+
+def _names_member(document: dict[str, Any], member: str) -> bool:
+    """`bob@media.collective` and `client@bob.media.collective` name the same member. A path names only its owner."""
+    texts = (
+        str(value).partition("@")[2] if key in PATHS else str(value)
+        for key, value in document.items()
+        if key not in ("time", "event", *LINKS)
+    )
+    wanted = re.escape(member.strip().lower().replace("@", "."))
+    return re.search(rf"(?<![\w/-]){wanted}(?![\w-])", " ".join(texts).lower().replace("@", ".")) is not None
 
 
 def _shown(value: object) -> str:

@@ -14,7 +14,6 @@ from contextlib import closing, suppress
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from functools import partial
-from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -85,11 +84,9 @@ def _send_webhook(config: WebhookConfig, alert: Alert) -> str:
     token = read_secret(config.token_file) if config.token_file else ""
     wanted = write_webhook(config.type, config.url, token, alert)
     answer = call_web(wanted.url, wanted.headers, wanted.document)
-    if answer.status == wanted.partly_status:
-        return "it could not tell all of its addresses; its log says which"
+    if refusal := wanted.refusals.get(answer.status):
+        raise Refused(*refusal)
     answer.check()
-    if answer.status == HTTPStatus.NO_CONTENT and not wanted.no_content:
-        raise Refused("it has no addresses to send to", "save a configuration under that key there")
     return ""
 
 

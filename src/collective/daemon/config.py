@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AliasChoices, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from collective.core.address import parse_pattern
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.rate_schedule import parse_schedule
 from collective.core.whole_files import replace_file
 from collective.daemon.config_notify import AlertsSection, MediaServerConfig
@@ -373,9 +373,17 @@ class NodeConfig(Section):
     performance: PerformanceSection = PerformanceSection()
 
 
+def _whole_member_domain(text: str) -> str:
+    """Raises: Misconfigured for a name alone."""
+    if "." not in text:
+        hint = f"add the federation's domain, as in {text}.media.collective"
+        raise Misconfigured(f"{text!r} is not a domain: it needs at least one dot", hint)
+    return text
+
+
 COORDINATOR_VARIABLES = (
     Variable("FEDERATION_DOMAIN", ("federation", "domain")),
-    Variable("MEMBER_DOMAIN", ("federation", "member_domain")),
+    Variable("MEMBER_DOMAIN", ("federation", "member_domain"), _whole_member_domain),
     Variable("GOSSIP_ENABLED", ("federation", "enable_gossip")),
     Variable("MDNS_ENABLED", ("network", "mdns")),
     Variable("DNS_DISCOVERY_ENABLED", ("network", "dns")),

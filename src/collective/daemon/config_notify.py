@@ -30,8 +30,9 @@ def _web_address(text: str) -> str:
     except ValueError:
         is_one = False
     if not is_one or not url.isprintable() or " " in url:
-        raise Refused(
-            f"{text!r} is not the address of a web server", "write it with https://, such as https://ntfy.sh/TOPIC"
+        encode = "; percent-encode / ? # % and spaces in a password" if "@" in url else ""
+        raise Refused(  # without the text, which may hold a password or a topic
+            "this is not the address of a web server", f"write it with https://, such as https://ntfy.sh/TOPIC{encode}"
         )
     return url
 

@@ -38,6 +38,8 @@ def expand_home(text: str) -> str:
     expanded = os.path.expanduser(text.strip())
     if expanded.startswith(("~", "$")):
         raise Misconfigured(f"{text!r} is not a path here", "write it from the top: /mnt/disk1, or ~/disk1")
+    if expanded.startswith(("'", '"')):  # as `- STORAGE_PATH="/storage"` gives in a compose file
+        raise Misconfigured(f"{text} is not a path here", "leave out the quotation marks")
     return expanded
 
 

@@ -36,7 +36,11 @@ class WebAnswer(NamedTuple):
     def check(self) -> None:
         """Raises: Refused for a redirect or an error: the server did nothing."""
         if self.status >= HTTPStatus.MULTIPLE_CHOICES:
-            raise Refused(f"it answered {self.status} {self.reason}")
+            is_redirect = self.status < HTTPStatus.BAD_REQUEST
+            hint = (
+                "redirects are not followed: give the URL that it leads to, often with https://" if is_redirect else ""
+            )
+            raise Refused(f"it answered {self.status} {self.reason}", hint)
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):

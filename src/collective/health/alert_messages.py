@@ -9,7 +9,7 @@ Source: docs.ntfy.sh/publish ("Publish as JSON", "Limitations"), gotify.net/docs
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -19,6 +19,13 @@ from collective.health.alerts import DueAlerts
 
 MOST_BYTES = 3900  # ntfy makes a file of a message beyond 4,096
 MOST_TITLE_CHARACTERS = 120
+APPRISE_REFUSALS = {
+    204: ("it has no addresses to send to", "save a configuration under that key there"),
+    424: (  # the answer does not say whether anybody was reached
+        "some or all of its addresses failed, or all have tags",
+        "its log says which; addresses with tags need ?tag=NAME at the end of the URL",
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -34,14 +41,13 @@ class Alert:
 
 @dataclass(frozen=True)
 class WebRequest:
-    """A POST with a JSON body. `no_content`: whether 204 means that it was accepted. `partly_status`: the answer when
-    some were reached, 0 for none."""
+    """A POST with a JSON body. `refusals`: by status, the
+    (cause, remedy) of answers that have a meaning of their own."""
 
     url: str
     document: Mapping[str, Any]
     headers: Mapping[str, str]
-    no_content: bool = True
-    partly_status: int = 0
+    refusals: Mapping[int, tuple[str, str]] = field(default_factory=dict)
 
 
 def write_alert(home: str, due: DueAlerts) -> Alert:
@@ -97,8 +103,7 @@ def write_webhook(kind: str, url: str, token: str, alert: Alert) -> WebRequest:
     if kind == "apprise":
         state = "failure" if alert.urgent else "warning" if alert.due.new else "success"
         document = {"title": alert.title, "body": alert.text, "type": state, "format": "text"}
-        # 204: it has no addresses to send to; 424: one or more of them failed
-        return WebRequest(url, document, _bearer(token), no_content=False, partly_status=424)
+        return WebRequest(url, document, _bearer(token), APPRISE_REFUSALS)
     document = {
         "home": alert.home,
         "title": alert.title,

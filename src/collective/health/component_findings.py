@@ -344,7 +344,7 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
             "error",
             f"the mount at {directory} has ended: programs get errors there",
             f"collective mount {shlex.quote(directory)} with its options, or restart its service; collective logs"
-            " --process mount says why it ended",
+            " --process mount says why it ended, unless it was killed: `dmesg` shows a lack of memory",
             "mount-ended",
             directory,
         )

@@ -243,4 +243,6 @@ def _stores(report: Report) -> Iterator[Metric]:
         labels,
         rows("backup_at"),
     )
-    yield _gauge("backup_within_seconds", "How old that may be", labels, rows("backup_within_seconds"))
+    dated = [store for store in stores if store.get("readable", True)]  # a home without the key sees no dates
+    within = [((store["path"], store["owner"]), store.get("backup_within_seconds")) for store in dated]
+    yield _gauge("backup_within_seconds", "How old that may be", labels, within)

@@ -53,7 +53,8 @@ class ConfigChanges:
                 yield Finding(
                     "warning",
                     f"the DataStore {wanted.path}, which the configuration names, could not be made",
-                    f"collective datastore create {shlex.quote(wanted.path)} says why; or take it out there",
+                    f"collective datastore create {shlex.quote(wanted.path)} says why; or change or remove it in"
+                    " config.json, DATASTORE_MEDIA or DATASTORE_BACKUP",
                     "datastore-unmade",
                     wanted.path,
                 )

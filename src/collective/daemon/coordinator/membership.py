@@ -18,7 +18,8 @@ from collective.admission import (
     RemovalService,
 )
 from collective.core.errors import CollectiveError, NotFound, Unreachable
-from collective.daemon.audit_log import AuditedObserver, AuditLog
+from collective.daemon.audit_log import AuditLog
+from collective.daemon.auditor import AuditedObserver
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent

@@ -11,7 +11,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from collective.catalog.feeds import rollback_check
 from collective.catalog.proofs import failed_members
 from collective.core.errors import CollectiveError
-from collective.daemon.audit_log import AuditLog, audited
+from collective.daemon.audit_log import AuditLog
+from collective.daemon.auditor import audited
 from collective.daemon.coordinator.config_changes import ConfigChanges
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.health_watch import AlertService, configured_senders
@@ -180,7 +181,12 @@ class CoordinatorServices:
             except CollectiveError:
                 return ""
 
-        return audited(handlers, self.audit, own, path_of)
+        def folder_of(store_id: bytes, number: int) -> str:
+            store = catalog.reader.store(store_id)
+            names = catalog.reader.tree.committed().last_names(store, number, {})
+            return b"/".join([store.path, *names]).decode(errors="replace")
+
+        return audited(handlers, self.audit, own, path_of, folder_of)
 
     def _reach_service(self) -> ReachService:
         context, inbound = self.context, self.inbound

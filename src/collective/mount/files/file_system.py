@@ -116,6 +116,19 @@ class FileSystem:
             return False
         return bool(names)
 
+    def ino_of_handle(self, number: int) -> int:
+        """Raises: OSError (EBADF)."""
+        return self._files.handles[number].opened.ino
+
+    def path_of(self, ino: int) -> bytes:
+        """For messages: a path from the mount's top. It begins with `...` where its top is not known any more."""
+        names: dict[int, bytes] = {}
+        while ino not in names and ino != self.root_ino:
+            if (place := self._kernel_cache.name_of(ino) or self._view.place_of(ino)) is None:
+                break
+            names[ino], ino = place[1], place[0]
+        return b"/".join([b"" if ino == self.root_ino else b"...", *reversed(names.values())])
+
     def lookup(self, parent_ino: int, name: bytes, thread: int = 0) -> Node:
         """`.` and `..` are asked of an inode that the kernel forgot, when an NFS server shows an old handle of it.
 

@@ -16,6 +16,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import cache, wraps
 from math import inf
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -36,6 +37,7 @@ from collective.mount.settings import MountSettings
 
 KERNEL_ROOT_INO = 1
 BLOCK_BYTES = 4096
+FILE_HANDLE_CALLS = ("read", "write", "flush", "fsync", "release")
 LOG_AGAIN_SECONDS = 60.0
 MOST_LOGGED = 1000  # reasons that are remembered
 READ_BLOCK_BYTES = 1 << 20  # st_blksize: what `cp` and `cat` read at a time
@@ -131,21 +133,34 @@ class Operations(pyfuse3.Operations):
             is_gone = any(self._files.is_gone(self._ino(asked[place])) for place in _inode_places(handler))
             number = errno.ESTALE if is_gone else errno.ENOENT
         elif (number := _errno_of(error)) == errno.EIO:
-            self._log_failure(handler.__name__, error)
+            self._log_failure(handler, asked, error)
             self._listings.drop_cached()  # a change may have been made all the same
         if number == errno.ESTALE and isinstance(asked[-1], pyfuse3.RequestContext):
             self._files.again.begin(asked[-1].pid)
         return pyfuse3.FUSEError(number)
 
-    def _log_failure(self, operation: str, error: Exception) -> None:
+    def _log_failure(self, handler: Callable[..., object], asked: Sequence[Any], error: Exception) -> None:
         """Say why a program gets "Input/output error"; the same reason once a minute, since programs try again."""
+        operation = handler.__name__
         reason = error.message if isinstance(error, CollectiveError) else str(error) or "it took too long"
         now = asyncio.get_running_loop().time()
         if now - self._logged_at.get((operation, reason), -inf) < LOG_AGAIN_SECONDS:
             return
         self._logged_at[operation, reason] = now
         kind, hint = type(error).__name__, error.hint if isinstance(error, CollectiveError) else ""
-        self._observer.error("mount.call_failed", operation=operation, kind=kind, reason=reason, hint=hint)
+        path = self._path_asked(handler, asked).decode(errors="replace")
+        self._observer.error("mount.call_failed", operation=operation, path=path, kind=kind, reason=reason, hint=hint)
+
+    def _path_asked(self, handler: Callable[..., object], asked: Sequence[Any]) -> bytes:
+        """Of the file or folder in a request, from the mount's top; empty where that is not known."""
+        first, second, *_ = *handler.__code__.co_varnames[1 : handler.__code__.co_argcount], "", ""
+        with suppress(Exception):  # what failed for the request may fail again
+            if handler.__name__ in FILE_HANDLE_CALLS:
+                return self._files.path_of(self._files.ino_of_handle(asked[0]))
+            if "inode" in first:
+                name = b"/" + asked[1] if first.startswith("parent") and "name" in second else b""
+                return self._files.path_of(self._ino(asked[0])) + name
+        return b""
 
     def _ino(self, ino: int) -> int:
         return self._root_ino if ino == KERNEL_ROOT_INO else ino
