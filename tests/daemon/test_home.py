@@ -239,8 +239,9 @@ async def test_a_disk_that_is_not_there_is_not_written_under(tmp_path: Path) -> 
         await _open_disk(home, settings, KEY)
     assert refused.value.hint == f"mount the disk; if that disk is gone for good: rm {tmp_path}/node-01.disk"
     assert not disk.exists()
-    with pytest.raises(Misconfigured, match=f"start with --storage-path {disk} as before"):
+    with pytest.raises(Misconfigured, match=f"start with --storage-path {disk} as before") as refused:
         await _open_disk(home, replace(settings, storage_path=tmp_path / "other"), KEY)
+    assert f"rsync -a {disk}/ {tmp_path}/other/" in refused.value.hint
 
 
 @pytest.mark.parametrize("copy", ["new/disk/disk", "new"])

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from shlex import quote
 
 from collective.catalog import Reader
 from collective.catalog.queries.copy_totals import copy_totals
@@ -63,6 +65,9 @@ def _prepare(folder: Path) -> None:
             (folder / TAG).write_text(TAG_TEXT)
     except OSError as error:
         failure = disk_error(error, f"the cache cannot be kept in {folder.parent}")
+        if isinstance(error, PermissionError) and not os.path.exists(folder):  # others use its parent too
+            hint = f"make its folder for this user: sudo install -d -m 700 -o {os.geteuid()} {quote(str(folder))}"
+            raise Misconfigured(failure.message, hint).local() from error
         if not isinstance(failure, Full):
             raise failure from error
 

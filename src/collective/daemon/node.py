@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import shutil
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from collective.chunks import ChunkStore, OtherDisk, Scrubber, is_served
+from collective.chunks.disk import MARKER
 from collective.chunks.object_index import has_index
 from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
@@ -268,6 +270,8 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
                 "a further disk needs a name of its own. At the coordinator: collective enroll token --as node-02",
             ) from error
         mend = f"start with --storage-path {shlex.quote(before)} as before" if moved else error.hint
+        if moved and not await asyncio.to_thread(os.path.lexists, folder / MARKER):  # else it is another node's
+            mend += f"; or move the storage: {shlex.join(['rsync', '-a', f'{before}/', f'{folder.absolute()}/'])}"
         mend = await asyncio.to_thread(misplaced_disk_hint, folder.absolute(), expected or "", ca_key_hash) or mend
         gone = f"rm {shlex.quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error

@@ -95,7 +95,8 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
     if node.trouble[0]:
         what, mend = f"cannot use its disk: {node.trouble[0]}", node.trouble[1]
     elif start_error is None:
-        what, mend = "does not answer", "look at its machine and start it there: collective node"
+        what, mend = "does not answer", "start it at its machine, with its options there: collective node"
+        mend += "; as a service: sudo systemctl start collective-node@USER"
         mend += f"; if it runs, its --lane or a firewall keeps this machine from {', '.join(node.places)}"
         mend += ", or its disk hangs"
     else:
@@ -343,8 +344,8 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
         yield Finding(
             "error",
             f"the mount at {directory} has ended: programs get errors there",
-            f"collective mount {shlex.quote(directory)} with its options, or restart its service; collective logs"
-            " --process mount says why it ended, unless it was killed: `dmesg` shows a lack of memory",
+            f"a service restarts it by itself; without one: collective mount {shlex.quote(directory)} with its options."
+            " collective logs --process mount says why it ended, unless it was killed: `dmesg` shows a lack of memory",
             "mount-ended",
             directory,
         )

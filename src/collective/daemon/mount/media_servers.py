@@ -98,7 +98,7 @@ class MediaServers:
         try:
             tell(server, paths)
         except CollectiveError as error:
-            self.observer.warning("notify.failed", server=server.type, reason=error.message)
+            self.observer.warning("notify.failed", server=server.type, reason=error.message, hint=error.hint)
             return folders
         self.observer.info("notify.told", server=server.type, folders=len(paths))
         return set()
