@@ -27,7 +27,7 @@ def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def alice(founded: Path, tmp_path: Path) -> Home:
     """A founder's home; nothing runs."""
-    return Home(shutil.copytree(founded, tmp_path / "alice", ignore=shutil.ignore_patterns("place")), "alice")
+    return Home(shutil.copytree(founded, tmp_path / "alice", ignore=shutil.ignore_patterns("place", "here")), "alice")
 
 
 def test_a_bare_name_is_translated_with_a_warning(alice: Home) -> None:

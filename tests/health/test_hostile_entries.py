@@ -82,7 +82,7 @@ class Ground:
         federation = TestFederation(folder, clock=deepcopy(at_rest.clock), keys=at_rest.keys)
         federation.authority = at_rest.authority
         for name in ("alice", "bob"):
-            ignored = shutil.ignore_patterns("place")  # else the copy is noticed
+            ignored = shutil.ignore_patterns("place", "here")  # else the copy is noticed
             shutil.copytree(at_rest.folder(name), federation.folder(name), ignore=ignored)
             federation.catalogs[name] = federation.open(name)
         return self._forger.again(federation)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+
+from collective.catalog.entries.head_files import mark_place
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
 
@@ -43,7 +46,7 @@ def test_two_histories_are_kept_and_told(federation: Federation, tmp_path: Path)
     bob.stop()
     shutil.rmtree(bob.path)
     shutil.copytree(tmp_path / "copy", bob.path)
-    (bob.path / "heads" / "place").unlink()  # which an image of the disk would have brought back
+    mark_place(bob.path / "heads")  # as an image of the disk would have brought it back
     bob.ok("mkdir", "/bobs/other")  # without a coordinator: nobody is asked
 
     bob.start()
@@ -61,3 +64,42 @@ def test_two_histories_are_kept_and_told(federation: Federation, tmp_path: Path)
     alice.ok("datastore", "grant", "/alices", "read", "bob@media.collective")
     alice.ok("mkdir", "/alices/goes-on")
     wait_for(lambda: "goes-on/" in bob.run("ls", "/alices").out, "everything else to go on")
+
+
+def test_the_old_machine_of_a_moved_home_forks_nothing(federation: Federation, tmp_path: Path) -> None:
+    """It runs again and takes a file of a friend, after the new one has signed a change. The new one gets both."""
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/family")
+    alice.ok("datastore", "grant", "/family", "read,write", "bob@media.collective")
+    wait_for(lambda: bob.run("ls", "/family").code == 0, "bob's rights")
+    for home in (alice, bob):
+        home.stop()
+    old, new = alice.path.rename(tmp_path / "old"), tmp_path / "new"
+    shutil.copytree(old, alice.path)
+    (alice.path / "heads" / "place").unlink()
+    alice.start()
+    alice.ok("mkdir", "/family/new")
+    assert (alice.status()["doubt"], alice.status()["pending"]) == (None, []), "it waits for nobody"
+    alice.stop()
+
+    alice.path.rename(new)
+    old.rename(alice.path)
+    for home in (alice, bob):
+        home.start()
+    (tmp_path / "photo").write_bytes(os.urandom(100_000))
+    bob.ok("put", tmp_path / "photo", "/family/photo", "--level", "two")
+    alice.stop()
+
+    alice.path.rename(old)
+    new.rename(alice.path)
+    alice.start()
+    for home in (alice, bob):
+        wait_for(lambda home=home: set(home.run("ls", "/family").out.split()) == {"new/", "photo"}, "one history")
+        assert evidence(home) == 0
+    wait_for(lambda: alice.run("get", "/family/photo", tmp_path / "seen").code == 0, "the photo")
+    assert (tmp_path / "seen").read_bytes() == (tmp_path / "photo").read_bytes()
+    wait_for(lambda: first_line(alice).startswith("HEALTH_OK"), "alice to have its copy")

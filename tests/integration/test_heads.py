@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.homes import DEADLINE_SECONDS, Federation, Home, free_ports, wait_for
 
+from collective.catalog.entries.head_files import mark_place
 from collective.daemon.runtime import STOP_SECONDS
 from collective.wire import feed_pb2
 
@@ -150,7 +151,7 @@ def test_a_home_put_back_whole_is_betrayed_by_its_node(
     alice.kill()
     shutil.rmtree(alice.path)
     shutil.copytree(tmp_path / "backup", alice.path)
-    (alice.path / "heads" / "place").unlink()  # which an image of the disk would have brought back
+    mark_place(alice.path / "heads")  # as an image of the disk would have brought it back
     betrayed = node.heads()
     assert "being recovered" in alice.ok("mkdir", "/media/offline").err
     alice.start()

@@ -252,5 +252,8 @@ class _NoHeads(FolderHeadKeeper):
     def recovered(self) -> bool:
         return False
 
+    def is_moved(self) -> bool:
+        return False
+
     def settle(self) -> None:
         return None

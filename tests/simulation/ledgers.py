@@ -98,7 +98,9 @@ class Template:
         """A home's folder for one seed."""
         early = self.root / f"{name}-early"
         source = early if early.exists() else self.federation.folder(name)
-        shutil.copytree(source, folder, ignore=shutil.ignore_patterns("place"))  # it is no copy of a home, but its own
+        shutil.copytree(
+            source, folder, ignore=shutil.ignore_patterns("place", "here")
+        )  # it is no copy of a home, but its own
         return folder
 
     def open(self, name: str, folder: Path, heads: FolderHeadKeeper, clock: Clock, observer: Observer) -> Catalog:

@@ -7,9 +7,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from collective.core.errors import Full, Unreachable
+from collective.net.data.arrivals import greeting
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import Connector
-from collective.transfer.peers.node_tunnels import tunnel_to
+from collective.net.racing import open_socket
+from collective.transfer.peers.node_tunnels import _open, tunnel_to
 
 BOB = "bob.media.collective"
 
@@ -56,3 +58,14 @@ async def test_the_ten_segments_that_the_kernel_does_not_pace_are_small():
         segment_bytes = opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
     await connector.close()
     assert 10 * segment_bytes < 30_000
+
+
+async def test_another_indirect_path_is_tried_when_no_further_hole_can_be_punched():
+    calls = Mock(call_by_data=AsyncMock(return_value=Mock(token=bytes(16))), reached_at=lambda member: "both-dial/data")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        dial = calls.paths.connector.open = AsyncMock(
+            side_effect=[Unreachable("nobody introduces them"), await open_socket(*server.getsockname())]
+        )
+        with await _open(calls, BOB, f"node-01@{BOB}"), server.accept()[0] as arrived:
+            assert arrived.recv(100) == greeting(bytes(16))
+    assert [call.args[1] for call in dial.await_args_list] == ["both-dial/data", "line/data"]

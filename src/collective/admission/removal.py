@@ -44,6 +44,7 @@ class RemovalService:
     home: AdmittingHome
     nodes: StorageNodes
     unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
+    is_only_relay: Callable[[str], bool] = lambda member: False
 
     async def remove_member(
         self, caller: Caller, request: control_pb2.RemoveMemberRequest
@@ -121,6 +122,11 @@ class RemovalService:
                 yield from (f"{path}: {line}" for line in self._left_behind(store, others))
             if store.owner == self.catalog.own_domain or (not store.is_deleted and store.owner in {domain, *others}):
                 yield from (f"{path}: {line}" for line in self._last_copies(store, domain, others, unconfirmed))
+        if len(others) > 1 and self.is_only_relay(domain):
+            yield (
+                "no other home can be dialled from here: the remaining ones may lose each other, and the copies at"
+                " each other, unless one of them opens its port first (`collective doctor` there)"
+            )
         yield "copies of its files take space at each home until `collective federation purge` is typed there"
         yield "its rights, machines and open invites end within seconds at every connected home"
         for other in sorted((others & unconfirmed) - {self.catalog.own_domain}):

@@ -139,6 +139,6 @@ via_option = click.option(
 
 NOBODY_REACHED = "No home can be reached from outside."
 LET_SOMEBODY_IN = (
-    "Allow UPnP on one router, forward port 8001 in one home, use Tailscale in all, or rent a small server"
-    " for `collective coordinator`."
+    "Allow UPnP on one router and start that home with --open-ports, forward port 8001 in one home, use Tailscale"
+    " in all, or rent a small server for `collective coordinator`."
 )

@@ -87,7 +87,7 @@ def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
         mend = "switch on UPnP or NAT-PMP in the router's settings, or forward port 8001 there"
         yield Check("router", "warning", f"it opens no ports: {reach.router_problem}", mend)
     elif reach.router_asked:
-        yield Check("router", "ok", "it opens the ports that other homes need")
+        yield Check("router", "ok", f"it opens the ports that other homes need{_told(reach)}")
 
 
 def _ports(
@@ -105,7 +105,11 @@ def _ports(
         yield Check("ports", "warning", what, f"If they are running in other networks: {LET_SOMEBODY_IN}")
     else:
         mend = f"Are they running? {NEW_ADDRESS} If the only home with an open port is gone: {LET_SOMEBODY_IN}"
-        yield Check("ports", "warning", "no other home is there to try them", mend)
+        yield Check("ports", "warning", f"no other home is there to try them{_told(reach)}", mend)
+
+
+def _told(reach: control_pb2.CheckReachReply) -> str:
+    return f"; this home gives its address as {', '.join(reach.own_places)}" if reach.own_places else ""
 
 
 def _reached(answer: control_pb2.ReachAnswer, path_type: str) -> Check:

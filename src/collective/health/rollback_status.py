@@ -58,7 +58,8 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
             f" nothing more of it is {'signed' if own else 'taken'}",
             "find the second copy of this home and stop it"
             if own
-            else "its owner has two writers: a copied home, or a stolen key; tell them",
+            else "its owner has two writers: a copied home, or a stolen key; tell them. Save what you stored there"
+            " last, which they may lack (the manual: Two copies of one home)",
             "forked-history",
             _feed_in_words(writer, feed_id),
         )

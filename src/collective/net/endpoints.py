@@ -19,7 +19,7 @@ _HOST_NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\.?")
 _PORT = re.compile(r"[0-9]{1,9}")  # members tell endpoints too: int() does not take thousands of digits
 _PUNCTUATION = re.compile(r"[^\w.-]")  # curly quotes and the like, which IDNA takes for letters
 _PLACE_HINT = "write it as 192.168.1.10:8001, home.example.org:8001 or [fd00::1]:8001"
-_ENDPOINT_HINT = "write it as lan:192.168.1.10:8001, its type one of lan, direct and vpn"
+_ENDPOINT_HINT = "write it as lan:192.168.1.10:8001 or direct:[2001:db8::1]:8001, its type one of lan, direct and vpn"
 VPN_NETWORKS = (
     ipaddress.ip_network("100.64.0.0/10"),  # RFC 6598; what Tailscale gives out
     ipaddress.ip_network("fd7a:115c:a1e0::/48"),  # Tailscale's own IPv6

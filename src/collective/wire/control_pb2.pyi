@@ -3344,6 +3344,7 @@ class CheckReachReply(_message.Message):
     ROUTER_ASKED_FIELD_NUMBER: _builtins.int
     ROUTER_PROBLEM_FIELD_NUMBER: _builtins.int
     NOBODY_OUTSIDE_FIELD_NUMBER: _builtins.int
+    OWN_PLACES_FIELD_NUMBER: _builtins.int
     router_asked: _builtins.bool
     """to open ports"""
     router_problem: _builtins.str
@@ -3352,6 +3353,10 @@ class CheckReachReply(_message.Message):
     """no member tells an address outside its own network"""
     @_builtins.property
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReachAnswer]: ...
+    @_builtins.property
+    def own_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """HOST:PORT that this home tells others to dial"""
+
     def __init__(
         self,
         *,
@@ -3359,10 +3364,11 @@ class CheckReachReply(_message.Message):
         router_asked: _builtins.bool = ...,
         router_problem: _builtins.str = ...,
         nobody_outside: _builtins.bool = ...,
+        own_places: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "nobody_outside", b"nobody_outside", "router_asked", b"router_asked", "router_problem", b"router_problem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "nobody_outside", b"nobody_outside", "own_places", b"own_places", "router_asked", b"router_asked", "router_problem", b"router_problem"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

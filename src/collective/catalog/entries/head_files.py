@@ -8,7 +8,8 @@ have received anything from it, whatever its database lacks.
 
 The file `place` notes the inode number and the time of change (ctime) of the file `here` beside it. Programs that copy
 files cannot set either. Both must differ: `chown` alone changes the time, a network file system may change the number.
-An image of a whole disk, or a snapshot, brings both back, and is not noticed.
+An image of a whole disk, or a snapshot, brings both back, and is not noticed. The owner removes `place` from a copy
+that is up to date (`is_moved`).
 """
 
 from __future__ import annotations
@@ -100,6 +101,10 @@ class FolderHeadKeeper:
             return is_copy(self._own) or any(exists(folder / RECOVERED_NAME) for folder in self._folders)
         except OSError as error:
             raise disk_error(error, f"{error.filename or self._own / NOTE_NAME} cannot be read") from error
+
+    def is_moved(self) -> bool:
+        """Whether the owner has said that this folder is an up-to-date copy."""
+        return os.path.exists(self._own / MARKED_NAME) and not os.path.lexists(self._own / NOTE_NAME)
 
     def note_recovered(self) -> None:
         """Say that the home is an old copy. Raises: Full, Misconfigured."""

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, Gap, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
 from collective.catalog.feeds.rollback import go_back, is_built, roll_back
-from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN
+from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN, SECOND_COPY_HINT
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq
@@ -186,7 +186,7 @@ class FeedReceiver:
         self._writer.mark_unverified(feed.feed_id, FOREIGN)
         raise Conflict(
             f"{FOREIGN} (feed {feed.feed_id.hex()[:12]}, entry {entry.header.seq}); nothing more is signed on it",
-            "find the second copy of this home and stop it, then start this coordinator again",
+            SECOND_COPY_HINT,
         )
 
     def take_returned(self, raw: bytes) -> None:

@@ -1,6 +1,7 @@
 """Detects own feeds that may be older than what other members received, and how work goes on until that is settled.
 
     clean --database behind a kept head, missing, rebuilt--> unverified --all answered or were excused--> new epoch
+    clean --the owner moved the home--> unverified --at once--> new epoch
     clean --an unknown entry of an own feed--> stopped --the coordinator starts again--> unverified
 
 While a feed is unverified its entries are taken from other members and nothing is signed. The new epoch has a higher
@@ -39,7 +40,12 @@ BEHIND = "the database is older than what others already received"
 RETURNED = "a DataStore that the database lacked was returned without its entries"
 LOST = "this home's database was lost"
 RECOVERED = "this home was brought back from a backup, or moved to another disk"
+MOVED = "this home was moved"
 REPLACED = "this home was recovered on another machine first, so nothing that is stored here reaches other homes"
+SECOND_COPY_HINT = (
+    "find the second copy of this home and stop it, then start this coordinator again; after a move, it is the old"
+    " machine that has to stop"
+)
 
 
 class Responses:
@@ -81,10 +87,18 @@ def find_unverified(writer: FeedWriter) -> None:
         record_unverified(writer, ALL_FEEDS, LOST if was_lost else RECOVERED)
         forget_contacts(writer)  # the list is as old as the copy
     else:
+        if writer.heads_kept.is_moved() and writer.own_is_admitted() and not writer.unverified_feeds():
+            record_unverified(writer, ALL_FEEDS, MOVED)
         writer.heads_kept.settle()
     for feed_id in writer.heads_kept.feeds():
         if (kept := writer.heads_kept.newest(feed_id)) is not None:
             _compare(writer, feed_id, kept)
+
+
+def is_only_moved(writer: FeedWriter) -> bool:
+    """Whether the home lacks nothing, and signs in new epochs only because its old copy may be started again. What that
+    signs is then superseded and returned, where it would fork the feeds."""
+    return writer.unverified_feeds() == {ALL_FEEDS: MOVED}
 
 
 def compare_head(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> bool:
@@ -167,7 +181,7 @@ def awaited(writer: FeedWriter) -> list[str]:
     No member is excused while a returned DataStore has no entry here: an epoch without a base would supersede all
     that they have of it, and a snapshot cannot be returned.
     """
-    if not writer.unverified_feeds():
+    if not writer.unverified_feeds() or is_only_moved(writer):
         return []
     if _returned_without_entries(writer):
         return not_responded(writer)
@@ -248,7 +262,9 @@ def mend(writer: FeedWriter) -> str:
             " lists. If the other is lost too, recover again, with a new code and another --home"
         )
     if writer.member_responses.stopped:
-        return "find the second copy of this home and stop it, then start this coordinator again"
+        return SECOND_COPY_HINT
+    if is_only_moved(writer):
+        return "start the coordinator"
     if not writer.own_is_admitted() and known_contacts(writer) in (set(), {writer.own_domain}):
         return (
             "no other home has what it knew: stop this one and bring back a backup of its folder; without a backup"

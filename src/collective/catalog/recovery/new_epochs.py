@@ -5,7 +5,14 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.contacts import begin_contacts
-from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, lists_no_others, newest_kept_head, not_responded
+from collective.catalog.feeds.rollback_check import (
+    ALL_FEEDS,
+    awaited,
+    is_only_moved,
+    lists_no_others,
+    newest_kept_head,
+    not_responded,
+)
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import note_unanswered, unanswered
 from collective.catalog.recovery.lost_entries import note_lost_entries
@@ -17,6 +24,8 @@ from collective.wire import feed_pb2
 def open_epochs(writer: FeedWriter) -> bool:
     """Open a new epoch on every own unverified feed once all members have answered or were excused; returns whether any
     was opened."""
+    if is_only_moved(writer):
+        return _open_after_move(writer)
     if not writer.unverified_feeds() or not writer.own_is_admitted() or awaited(writer) or lists_no_others(writer):
         return False
     if writer.member_responses.is_replaced:
@@ -52,6 +61,17 @@ def open_epochs(writer: FeedWriter) -> bool:
         writer.heads_kept.settle()
         begin_contacts(writer)
     return bool(opening)
+
+
+def _open_after_move(writer: FeedWriter) -> bool:
+    """Not on the root feed: that would depose a deputy who has taken over meanwhile."""
+    with writer.database.change():
+        writer.database.execute("DELETE FROM doubts")
+        for feed_id in _own_feed_ids(writer):
+            is_whole = writer.reader.feed(feed_id) is not None and not _lacks_tree(writer, feed_id)
+            if feed_id != writer.root_feed_id and is_whole and not writer.is_forked(feed_id):
+                open_epoch(writer, feed_id)
+    return True
 
 
 def _lacks_tree(writer: FeedWriter, feed_id: bytes) -> bool:

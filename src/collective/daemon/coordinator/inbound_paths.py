@@ -76,11 +76,19 @@ class InboundPaths:
             return []
         return sorted(filter(self.reverse_server.has, self.places()))
 
+    def is_only_relay(self, member: str) -> bool:
+        """Whether this home can dial that member alone, and no other one can dial this home."""
+        is_dialled = any(self.reverse_server.has(other) for other in self.places() if other != member)
+        return self._client is not None and self._client.members == [member] and not is_dialled
+
     async def _save_peers(self) -> None:
         """Save the peer directory, so that other processes of this home also find members that have just joined."""
         HOME_WRITES.retry()
         self.context.peer_directory.keep()
-        self.context.paths.connector.close_proxies(self.context.catalog.reader.removed_members())
+        removed = self.context.catalog.reader.removed_members()
+        self.context.paths.connector.close_proxies(removed)
+        if self._client is not None:
+            self._client.cut_through(removed)
 
     def _data_ports(self) -> dict[str, list[str]]:
         """Where the connected members take data connections. One that mDNS found finds this home the same way."""

@@ -21,6 +21,7 @@ from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.daemon.audit_log import AuditLog
 from collective.daemon.auditor import AuditedObserver
 from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
 from collective.mount.journal.directory import unreadable_notes
@@ -47,7 +48,7 @@ class Membership:
         gossip: GossipDriver,
         withdrawal: NodeWithdrawal,
         audit: AuditLog,
-        dependants: Callable[[], list[str]],
+        inbound: InboundPaths,
         stop: Callable[[], None],
     ) -> None:
         self._context = context
@@ -76,7 +77,7 @@ class Membership:
             take_authorities=context.certificates.take_offered,
         )
         """Answers homes that have an invite and no certificate yet."""
-        removal = RemovalService(catalog, home, withdrawal, withdrawal.unconfirmed)
+        removal = RemovalService(catalog, home, withdrawal, withdrawal.unconfirmed, inbound.is_only_relay)
         deputies = DeputyService(catalog, home, self._can_be_asked, self._collect_root_feed, context.certificates.renew)
         leaving = LeaveService(
             catalog,
@@ -87,7 +88,7 @@ class Membership:
             lambda: count_unsent(context.home.mounts),
             withdrawal.unconfirmed,
             lambda: unreadable_notes(context.home.mounts),
-            dependants,
+            inbound.dependants,
         )
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,

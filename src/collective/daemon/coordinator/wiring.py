@@ -98,7 +98,7 @@ class CoordinatorServices:
         )
         self.writing.uploads.full_for = self.storage.copies.full_for
         self.membership = Membership(
-            context, self.taker, self.gossip, self.storage.withdrawal, self.audit, self.inbound.dependants, stop
+            context, self.taker, self.gossip, self.storage.withdrawal, self.audit, self.inbound, stop
         )
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
         self.commands = ControlService(catalog, folders)

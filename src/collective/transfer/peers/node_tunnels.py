@@ -63,7 +63,13 @@ async def _open(coordinators: PeerCalls, member: str, node_address: str) -> sock
         raise Unreachable(f"{member} does not answer")
     if reply is None:
         raise Unreachable(f"{member} has to upgrade, or to forward the port of its node")
-    with closing_on_error(await connector.open(coordinator, place)) as opened:
+    try:
+        opened = await connector.open(coordinator, place)
+    except Unreachable:  # a punched connection stays in use when no further one can be punched
+        if not indirect_kind(place):
+            raise
+        opened = await connector.open(coordinator, f"{LOCAL_PROXY}/data")
+    with closing_on_error(opened):
         keep_socket_alive(opened)
         opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PACED_BUFFER_BYTES)
         await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))

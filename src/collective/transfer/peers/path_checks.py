@@ -74,6 +74,7 @@ class ReachService:
             router_asked=problem is not None,
             router_problem=problem or "",
             nobody_outside=not self.peer_directory.spans_networks(self.own()),
+            own_places=dict.fromkeys(end.grpc for end in self.own()),
         )
 
     async def _ask(self, domain: str) -> control_pb2.ReachAnswer:
