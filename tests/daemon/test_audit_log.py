@@ -335,6 +335,7 @@ def home(tmp_path: Path) -> Path:
         ),
         ("--member=ob", ""),
         ("--path=media/films/", "file.moved"),
+        ("--path=/media/a/inside", "file.moved"),
         ("--path=/", "GrantRights file.moved file.opened"),
     ],
 )

@@ -81,7 +81,9 @@ def _line(document: dict[str, Any]) -> str:
 def _is_about(document: dict[str, Any], member: str, path: str) -> bool:
     if member and not _names_member(document, member):
         return False
-    return not path or any(f"{document.get(key)}/".startswith(path.rstrip("/") + "/") for key in PATHS)
+    wanted, named = path.rstrip("/") + "/", tuple(f"{document[key]}/" for key in PATHS if key in document)
+    has_moved_along = "new_path" in document and wanted.startswith(named)
+    return not path or has_moved_along or any(one.startswith(wanted) for one in named)
 
 
 def _names_member(document: dict[str, Any], member: str) -> bool:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from google.protobuf.message import Message
 
+from collective.catalog import DataStore
+from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.operations import RENAME_EXCHANGE, ROOT_NUMBER
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Field, Observer, Severity
 from collective.daemon.audit_log import REPEATED_SECONDS, AuditLog
@@ -43,6 +46,7 @@ SHOWN_FIELDS = (
     "metadata",
     "grants",
 )
+MOST_CHARACTERS = 200  # of a setting
 NOTED_EVENTS = frozenset({"member.admitted", "machine.enrolled", "certificate.renewed", "recovery.handed_out"})
 
 
@@ -51,14 +55,12 @@ def audited(
     log: AuditLog,
     own: str,
     path_of: Callable[[bytes, bytes], str],
-    folder_of: Callable[[bytes, int], str] = lambda store_id, number: "",
 ) -> Mapping[str, Handler]:
-    """The same handlers, with administrative changes and other members' reads, removals and moves noted, and all
-    reads counted.
+    """The same handlers, with administrative changes and other members' reads noted, and all reads counted.
 
-    `own` is this member's domain; `path_of` tells what (store, version) is called, `folder_of` what (store, inode) is.
+    `own` is this member's domain; `path_of` tells what (store, version) is called.
     """
-    auditor, found = _Auditor(log, own, path_of, folder_of), dict(handlers)
+    auditor, found = _Auditor(log, own, path_of), dict(handlers)
     for name, handler in handlers.items():
         if name in ADMINISTRATIVE:
             found[name] = partial(auditor.change, name, handler)
@@ -66,8 +68,6 @@ def audited(
             found[name] = partial(auditor.open_version, handler)
         elif name == "OpenVersions":
             found[name] = partial(auditor.open_versions, handler)
-        elif name == "Submit":
-            found[name] = partial(auditor.submit, handler)
     return found
 
 
@@ -78,7 +78,6 @@ class _Auditor:
     log: AuditLog
     own: str
     path_of: Callable[[bytes, bytes], str]
-    folder_of: Callable[[bytes, int], str]
 
     async def change(self, name: str, handler: Handler, caller: Caller, request: Message) -> Any:
         parts = [request, *(getattr(request, name) for name in ("limits", "component") if hasattr(request, name))]
@@ -121,29 +120,6 @@ class _Auditor:
             self._note_opened(caller, request.store_id, request.opened, len(granted))
         return reply
 
-    async def submit(self, handler: Handler, caller: Caller, request: submit_pb2.SubmitRequest) -> Any:
-        """Another member's changes. The catalogue keeps who wrote a file, but not who removed or moved it."""
-        reply = await handler(caller, request)
-        asyncio.get_running_loop().call_soon(self._note_removed, request, reply)
-        return reply
-
-    def _note_removed(self, request: submit_pb2.SubmitRequest, reply: submit_pb2.SubmitReply) -> None:
-        folder, events = cache(partial(self.folder_of, request.store_id)), []
-
-        def path(parent: int, name: bytes) -> str:
-            return f"{folder(parent)}/{name.decode(errors='replace')}"
-
-        for change, outcome in zip(request.operations, reply.outcomes, strict=True):
-            operation, is_applied = change.operation, outcome.outcome == submit_pb2.APPLIED
-            if operation.HasField("unlink") and is_applied:
-                removed = path(operation.unlink.parent, operation.unlink.name)
-                events.append(("file.removed", {"by": operation.actor, "path": removed}))
-            elif operation.HasField("rename") and (is_applied or outcome.name):
-                move = operation.rename
-                old, new = path(move.from_parent, move.from_name), path(move.to_parent, outcome.name or move.to_name)
-                events.append(("file.moved", {"by": operation.actor, "path": old, "new_path": new}))
-        self.log.note_all(events)
-
     def _who(self, caller: Caller) -> tuple[str, str]:
         """(address, member domain); commands on this machine have no certificate."""
         identity = caller.identity
@@ -163,6 +139,55 @@ class _Auditor:
             asyncio.get_running_loop().call_later(REPEATED_SECONDS + 1, self.log.sum_up)
 
 
+def audited_submit(handler: Handler, log: AuditLog, reader: Reader) -> Handler:
+    """The handler of other members' changes, with removals and moves noted: the catalogue keeps only who wrote."""
+
+    async def submit(caller: Caller, request: submit_pb2.SubmitRequest) -> Any:
+        new = [  # one that is sent again is answered as if it were applied now
+            (index, operation)
+            for index, operation in enumerate(change.operation for change in request.operations)
+            if operation.WhichOneof("change") in ("unlink", "rename") and not reader.is_applied(operation.id)
+        ]
+        reply = await handler(caller, request)
+        if new and caller.identity:
+            done = [(operation, reply.outcomes[index]) for index, operation in new]
+            lines = _removals(reader, reader.store(request.store_id), done, str(caller.identity.address))
+            log.note_all([*lines][::-1])
+        return reply
+
+    return submit
+
+
+def _removals(
+    reader: Reader,
+    store: DataStore,
+    done: Sequence[tuple[feed_pb2.TreeOperation, submit_pb2.OperationOutcome]],
+    caller: str,
+) -> Iterator[tuple[str, dict[str, object]]]:
+    """(event, fields), the last first: each move is undone on the way, so that paths are those of their time."""
+    tree, places = reader.tree.committed(), dict[int, tuple[int, bytes]]()
+
+    def path(parent: int, name: bytes) -> str:
+        names: dict[int, bytes] = {}
+        while parent != ROOT_NUMBER and parent not in names:
+            place = places[parent] = places.get(parent) or tree.last_place(store, parent)
+            names[parent], parent = place[1], place[0]
+        return b"/".join([store.path, *reversed(names.values()), name]).decode(errors="replace")
+
+    for operation, outcome in reversed(done):
+        by, move, is_applied = operation.actor or caller, operation.rename, outcome.outcome == submit_pb2.APPLIED
+        if operation.HasField("unlink") and is_applied:
+            yield "file.removed", {"by": by, "path": path(operation.unlink.parent, operation.unlink.name)}
+        elif operation.HasField("rename") and (is_applied or outcome.name):
+            places[move.inode] = move.from_parent, move.from_name
+            old, new = path(move.from_parent, move.from_name), path(move.to_parent, outcome.name or move.to_name)
+            fields: dict[str, object] = {"by": by, "path": old, "new_path": new}
+            if move.replaced_inode and is_applied:
+                places[move.replaced_inode] = move.to_parent, move.to_name
+                fields["outcome"] = "exchanged" if move.flags & RENAME_EXCHANGE else "replaced what stood there"
+            yield "file.moved", fields
+
+
 def _outcome(request: Message, reply: Message) -> str:
     """The outcome of a call that was not refused. A removal may be a dry run; emptying the trash may have to wait."""
     if getattr(request, "dry_run", False) or not getattr(request, "really", True):
@@ -177,7 +202,7 @@ def _plain(value: object) -> object:
     if isinstance(value, str | bool | int):
         return value
     if isinstance(value, Mapping):
-        return [f"{key}:{one}" for key, one in sorted(value.items())]
+        return [f"{key}:{one}"[:MOST_CHARACTERS] for key, one in sorted(value.items())]
     items: list[Any] = [*value]  # type: ignore[misc]  # a repeated field: capabilities, an invite's grants, or rights
     if isinstance(items[0], admission_pb2.InviteGrant):
         return [f"{_plain(grant.path)}:{'+'.join(_rights(grant.rights))}" for grant in items]

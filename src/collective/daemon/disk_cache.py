@@ -65,8 +65,9 @@ def _prepare(folder: Path) -> None:
             (folder / TAG).write_text(TAG_TEXT)
     except OSError as error:
         failure = disk_error(error, f"the cache cannot be kept in {folder.parent}")
-        if isinstance(error, PermissionError) and not os.path.exists(folder):  # others use its parent too
-            hint = f"make its folder for this user: sudo install -d -m 700 -o {os.geteuid()} {quote(str(folder))}"
+        if isinstance(error, PermissionError):  # others use its parent too
+            command = "chown -R" if os.path.exists(folder) else "install -d -m 700 -o"
+            hint = f"give this user its folder: sudo {command} {os.geteuid()} {quote(str(folder))}"
             raise Misconfigured(failure.message, hint).local() from error
         if not isinstance(failure, Full):
             raise failure from error

@@ -246,13 +246,17 @@ class CommittedTree:
     def last_names(self, store: DataStore, number: int, given: Mapping[int, tuple[int, bytes]]) -> Sequence[bytes]:
         """The names from a DataStore's top to where an inode stands or last stood, with the `given` places before
         those of the tree. It does not check that the DataStore is readable."""
-        query = f"{_PLACES} UNION ALL SELECT parent, name FROM gone WHERE store = ?1 AND inode = ?2 LIMIT 1"
         names: dict[int, bytes] = {}
         while number != ROOT_NUMBER and number not in names:  # moves at two homes can form a cycle
-            place = given.get(number) or self._database.row(query, store.store_number, bounded(number))
-            parent, names[number] = place or (ROOT_NUMBER, b"nameless %d" % number)
+            parent, names[number] = given.get(number) or self.last_place(store, number)
             number = parent
         return [*reversed(names.values())]
+
+    def last_place(self, store: DataStore, number: int) -> tuple[int, bytes]:
+        """(number of the directory, name) where an inode stands or last stood."""
+        query = f"{_PLACES} UNION ALL SELECT parent, name FROM gone WHERE store = ?1 AND inode = ?2 LIMIT 1"
+        row = self._database.row(query, store.store_number, bounded(number))
+        return (row[0], row[1]) if row else (ROOT_NUMBER, b"nameless %d" % number)
 
     def path_of_version(self, store_id: bytes, version_id: bytes) -> bytes:
         """A path of the file whose content is that version; the DataStore's where its names cannot be read, or when the

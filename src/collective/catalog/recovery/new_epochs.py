@@ -64,12 +64,13 @@ def open_epochs(writer: FeedWriter) -> bool:
 
 
 def _open_after_move(writer: FeedWriter) -> bool:
-    """Not on the root feed: that would depose a deputy who has taken over meanwhile."""
+    """Not on the root feed where there are deputies: that would depose one who has taken over meanwhile."""
+    spared = writer.root_feed_id if writer.reader.root_state().deputies else None
     with writer.database.change():
         writer.database.execute("DELETE FROM doubts")
         for feed_id in _own_feed_ids(writer):
             is_whole = writer.reader.feed(feed_id) is not None and not _lacks_tree(writer, feed_id)
-            if feed_id != writer.root_feed_id and is_whole and not writer.is_forked(feed_id):
+            if feed_id != spared and is_whole and not writer.is_forked(feed_id):
                 open_epoch(writer, feed_id)
     return True
 

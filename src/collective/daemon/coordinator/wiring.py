@@ -12,7 +12,7 @@ from collective.catalog.feeds import rollback_check
 from collective.catalog.proofs import failed_members
 from collective.core.errors import CollectiveError
 from collective.daemon.audit_log import AuditLog
-from collective.daemon.auditor import audited
+from collective.daemon.auditor import audited, audited_submit
 from collective.daemon.coordinator.config_changes import ConfigChanges
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.health_watch import AlertService, configured_senders
@@ -144,7 +144,7 @@ class CoordinatorServices:
             "Reach": reach.reach,
             "ShareRights": grants.share,
             "UnshareRights": grants.unshare,
-            "Submit": for_member(writing.submit.receive),
+            "Submit": audited_submit(for_member(writing.submit.receive), self.audit, catalog.reader),
             "LeaseNumbers": for_member(writing.numbers.lease),
             "HandBack": self.rollback_recovery.hand_back,
             "RegisterNode": federation.register_node,
@@ -181,12 +181,7 @@ class CoordinatorServices:
             except CollectiveError:
                 return ""
 
-        def folder_of(store_id: bytes, number: int) -> str:
-            store = catalog.reader.store(store_id)
-            names = catalog.reader.tree.committed().last_names(store, number, {})
-            return b"/".join([store.path, *names]).decode(errors="replace")
-
-        return audited(handlers, self.audit, own, path_of, folder_of)
+        return audited(handlers, self.audit, own, path_of)
 
     def _reach_service(self) -> ReachService:
         context, inbound = self.context, self.inbound
