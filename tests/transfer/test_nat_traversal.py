@@ -44,7 +44,9 @@ class Carol:
         self.to_bob: list[Any] = []
         self.wait_at("alice")
         server = Mock(has=lambda member: False, open=gives(None, 0))
-        nat_traversal.NatTraversal(self.connector, server, self.client, lambda member: self.to_bob, clock)
+        self.traversal = nat_traversal.NatTraversal(
+            self.connector, server, self.client, lambda member: self.to_bob, clock
+        )
 
     def wait_at(self, member: str, fails_after_seconds: float = 0.0) -> None:
         call = gives(None, fails_after_seconds) if fails_after_seconds else gives(DataReply(b"", memoryview(b"")))
@@ -132,3 +134,13 @@ def test_a_punched_connection_replaces_a_third_home(carol: Carol, seconds: float
     carol.to_bob.append(Mock(peer_place=place, call=gives(reply)))
     carol.wait_at("alice", fails_after_seconds=seconds)
     assert carol.open("both-dial") == {path}
+
+
+def test_connections_through_a_removed_home_end_when_they_have_carried_the_removal(carol: Carol) -> None:
+    carol.to_bob += (forwarded := Mock(peer_place=RELAY)), (punched := Mock(peer_place=PUNCHED))
+    carol.loop.call_soon(carol.traversal.end_forwarded, {"alice"}, [BOB.domain])
+    carol.pass_time(30)
+    forwarded.abort.assert_not_called()
+    carol.pass_time(10)
+    forwarded.abort.assert_called_once()
+    punched.abort.assert_not_called()

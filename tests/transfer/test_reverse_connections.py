@@ -517,17 +517,3 @@ async def test_a_home_calls_back_at_the_address_that_answered(port: DataPort) ->
             assert await bob._call_back(ALICE, caller(f"coord@{ALICE}", server), asked) == lane_pb2.CallBackReply()
     finally:
         await end_all([running])
-
-
-async def test_connections_through_a_removed_member_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else heartbeats go on over them, and a home that cannot be read from counts as reachable."""
-    own, relayed = socket.socketpair()
-    monkeypatch.setattr(reverse_client, "FORWARD", Mock(ask=AsyncMock()))
-    monkeypatch.setattr(reverse_client, "_connect", AsyncMock(return_value=own))
-    bob = ReverseClient(cast(Any, None), dict, {}, Mock(), ManualClock(), SILENT)
-    bob._connections[ALICE] = Mock(connection=Mock(is_closed=False))
-    with await bob.forward_to(CAROL, lane_pb2.LINE_DATA), relayed:
-        bob.cut_through({"dave.media.collective"})
-        own.sendall(b"heartbeat")
-        bob.cut_through({ALICE})
-        assert (relayed.recv(100), relayed.recv(100)) == (b"heartbeat", b"")

@@ -34,6 +34,8 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
     if rival := writer.member_responses.rival:
         kind = "replaced" if writer.member_responses.is_replaced else "old-database"
         yield Finding("error", rival, rollback_check.mend(writer), kind)
+    elif rollback_check.is_only_moved(writer):
+        yield Finding("warning", "this home was moved, and keeps changes until it runs", "start it", "old-database")
     elif (recovery := unverified_document(writer)) is not None:
         feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
         yield Finding(

@@ -87,8 +87,8 @@ class InboundPaths:
         self.context.peer_directory.keep()
         removed = self.context.catalog.reader.removed_members()
         self.context.paths.connector.close_proxies(removed)
-        if self._client is not None:
-            self._client.cut_through(removed)
+        if traversal := self.context.peer_directory.traversal:
+            traversal.end_forwarded(removed, self.places())
 
     def _data_ports(self) -> dict[str, list[str]]:
         """Where the connected members take data connections. One that mDNS found finds this home the same way."""

@@ -13,7 +13,7 @@ import contextlib
 import math
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
@@ -92,7 +92,6 @@ class ReverseClient:
     _stalled: int = 0  # how many of them were at the last look
     # connections that this home opened because another one asked for them -> bytes that the other side acknowledged
     _ends: WeakKeyDictionary[socket.socket, int] = field(default_factory=WeakKeyDictionary)
-    _forwarded: WeakKeyDictionary[socket.socket, str] = field(default_factory=WeakKeyDictionary)  # by which member
 
     @property
     def members(self) -> list[str]:
@@ -108,13 +107,6 @@ class ReverseClient:
         """Check all reverse connections now: another connection failed, so the router may have forgotten them all."""
         for reverse in self._connections.values():
             reverse.needs_check.set()
-
-    def cut_through(self, members: Container[str]) -> None:
-        """End the connections that these members forward. They would show a path that takes no new ones."""
-        for opened in [opened for opened, helper in self._forwarded.items() if helper in members]:
-            del self._forwarded[opened]
-            with contextlib.suppress(OSError):
-                opened.shutdown(socket.SHUT_RDWR)
 
     async def run(self) -> None:
         """Keep the reverse connections until cancelled."""
@@ -159,7 +151,7 @@ class ReverseClient:
             reverse = self._connection_to(helper)
             reply = await FORWARD.ask(reverse.connection, request, HELPER_SECONDS)
             opened = await _connect(reverse.place, reply.token)
-            self._forwarder = self._forwarded[opened] = helper
+            self._forwarder = helper
             return opened
 
         async def ask(helpers: Sequence[str]) -> socket.socket:
