@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Field, Observer, Severity
 from collective.daemon.audit_log import REPEATED_SECONDS, AuditLog
 from collective.net.methods import RPC, Caller, Handler
+from collective.transfer.writes.validation import OPERATIONS_PER_SUBMIT
 from collective.wire import admission_pb2, control_pb2, feed_pb2, submit_pb2
 
 _CHANGING = {name.removeprefix("Control/") for name, one in RPC.items() if name.startswith("Control/") and one.changes}
@@ -145,7 +146,7 @@ def audited_submit(handler: Handler, log: AuditLog, reader: Reader) -> Handler:
     async def submit(caller: Caller, request: submit_pb2.SubmitRequest) -> Any:
         new = [  # one that is sent again is answered as if it were applied now
             (index, operation)
-            for index, operation in enumerate(change.operation for change in request.operations)
+            for index, operation in enumerate(change.operation for change in request.operations[:OPERATIONS_PER_SUBMIT])
             if operation.WhichOneof("change") in ("unlink", "rename") and not reader.is_applied(operation.id)
         ]
         reply = await handler(caller, request)
