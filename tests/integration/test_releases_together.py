@@ -70,6 +70,31 @@ def test_a_release_and_today_in_one_federation(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_release_follows_a_founder_that_was_moved(federation: Federation, tmp_path: Path, release: str) -> None:
+    """Its three kinds of feed go on in new epochs: a new member, a new DataStore, and a file in an old one."""
+    alice = federation.found("alice")
+    bob = federation.join("bob", prefix=prefix(release, tmp_path / "release"), http=release != RELEASES[0])
+    alice.ok("datastore", "create", "/old", "--replicas", "1")
+    alice.ok("datastore", "grant", "/old", "read", "bob@media.collective")
+    alice.start()
+    bob.start()
+    wait_for(lambda: bob.run("ls", "/old").code == 0, "bob's rights")
+    alice.stop()
+    (alice.path / "heads" / "place").unlink()
+    alice.start()
+    federation.join("carol")
+    alice.ok("datastore", "create", "/new", "--replicas", "1")
+    alice.ok("datastore", "grant", "/new", "read", "bob@media.collective")
+    (tmp_path / "film").write_bytes(FILM)
+    for path in ("/old/film", "/new/film"):
+        alice.ok("put", tmp_path / "film", path)
+        reads(bob, path, FILM, tmp_path / "back")
+    assert "carol" in bob.ok("federation", "members").out
+    assert (alice.path / "coordinator.log").read_text().count("catalog.epoch_opened") == 3
+
+
+@pytest.mark.long
 def test_a_release_that_is_reached_only_by_grpc_is_read_from(federation: Federation, tmp_path: Path) -> None:
     """Its data port and its node's port are published where nothing listens."""
     earlier = prefix(RELEASES[1], tmp_path / "release")

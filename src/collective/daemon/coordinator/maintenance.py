@@ -13,11 +13,13 @@ from collective.admission.key_backup import backed_up_keys, is_of, is_recovered_
 from collective.admission.machines import machine_keys
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
+from collective.catalog.feeds.rollback_check import is_only_moved
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import free_bytes_to_publish, hosted_here
 from collective.catalog.key_backups import key_backup
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
+from collective.catalog.recovery.new_epochs import open_epochs
 from collective.catalog.retention.running_time import absent_seconds, note_absent_nodes
 from collective.core.backoff import Backoff
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
@@ -65,6 +67,8 @@ class Maintenance:
     async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
+        if is_only_moved(self._catalog.writer):  # commands are to work as soon as the coordinator is ready
+            await self._guarded("epochs", self._catalog.change(open_epochs))
         await self._guarded("datastores", self._make_datastores())
         await self._guarded("card", self._update_member_record())
 
