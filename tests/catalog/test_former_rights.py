@@ -23,6 +23,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.entries.entry import build_entry
+from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.requests.planners import PathChange
 from collective.catalog.rights import revoke
 from collective.core.errors import CollectiveError
@@ -277,6 +278,11 @@ def test_what_stands_on_the_chain_changes_nothing_again(federation: TestFederati
         if alice.writer.is_own(feed)
     ]
     shown = tree_of(alice), rights_of(alice), alice.reader.datastores()[0].path
+    with alice.database.change():  # entries of the present epoch are refused
+        for feed in filter(alice.writer.is_own, alice.reader.heads()):
+            open_epoch(alice.writer, feed)
+    while maintenance.maintain(alice.writer, federation.clock.wall()):
+        continue
     heads = alice.reader.heads()
     hand_back(federation, alice, *entries)
     assert alice.reader.heads() == heads

@@ -4,6 +4,7 @@ replayed."""
 from __future__ import annotations
 
 import errno
+import random
 import resource
 import shutil
 from pathlib import Path
@@ -21,6 +22,7 @@ from support.catalogs import (
     state_of,
     tree_of,
 )
+from support.seeds import seeds
 
 from collective.catalog import Catalog, datastores, is_returning, maintenance, member_feed_id
 from collective.catalog.commit import inode_numbers
@@ -672,3 +674,24 @@ def test_a_damaged_list_of_contacts_is_made_anew(three: TestFederation) -> None:
     three.restart("alice")
     three.exchange("alice", "bob", "carol")
     assert contacts.read_text().split() == [domain(name) for name in ("alice", "bob", "carol")]
+
+
+@pytest.mark.parametrize("seed", seeds(4, 30))
+def test_the_old_machine_of_a_moved_home_forks_nothing(three: TestFederation, seed: int) -> None:
+    """Both machines write, and friends follow either. The new one ends with every file that a friend has seen."""
+    rng, seen = random.Random(seed), set()
+    three.catalogs["alice"].close()
+    shutil.copytree(three.folder("alice"), three.folder("new"))
+    (three.folder("new") / "heads" / "place").unlink()
+    three.keys["new"] = three.keys["alice"]
+    three.catalogs |= {name: three.open(name) for name in ("alice", "new")}
+    assert maintenance.maintain(three.catalogs["new"].writer, three.clock.wall())
+    for step in range(20):
+        machine, (friend, other) = rng.choice(["alice", "new"]), rng.sample(["bob", "carol"], 2)
+        put(three.catalogs[machine], b"/media/%d" % step)
+        three.pull_from(rng.choice([machine, machine, other]), friend)
+        seen |= names(three.catalogs[friend])
+        maintenance.maintain(three.catalogs["new"].writer, three.clock.wall())
+    three.exchange("new", "bob", "carol")
+    assert seen <= names(three.catalogs["new"]) == names(three.catalogs["bob"]) == names(three.catalogs["carol"])
+    assert not any(catalog.writer.forked_feeds() for catalog in three.catalogs.values())

@@ -80,6 +80,7 @@ class Heads:
         self.newest = self._files.newest
         self.feeds = self._files.feeds
         self.recovered = self._files.recovered
+        self.is_moved = self._files.is_moved
         self.settle = self._files.settle
         self.contacts = self._files.contacts
         self.keep_contacts = self._files.keep_contacts

@@ -75,9 +75,10 @@ def test_what_comes_back_is_kept_once_and_replayed(federation: TestFederation) -
 
 
 def test_what_is_on_the_chain_is_nothing_new(federation: TestFederation) -> None:
-    """Entries that the owner has are not kept aside."""
+    """Entries that the owner has are not kept aside. They are refused, since another copy of the home lacks them."""
     alice = federation.catalogs["alice"]
-    hand_back(federation, *alice.writer.entries_after(alice.reader.datastores()[0].feed_id, 0))
+    with pytest.raises(CollectiveError, match="second copy"):
+        hand_back(federation, *alice.writer.entries_after(alice.reader.datastores()[0].feed_id, 0))
     assert kept(federation) == 0
     assert alice.writer.unverified_feeds() == {}
 

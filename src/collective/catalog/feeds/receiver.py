@@ -193,17 +193,28 @@ class FeedReceiver:
         """Keep a superseded entry of an own feed, returned by another member; it is reapplied when the feed is
         verified. May be repeated.
 
-        Raises: as `receive`; Conflict when it is not of a feed that this home writes.
+        Raises: as `receive`; Conflict when it is not of a feed that this home writes; Gap at a machine that another
+        copy of this home has replaced: a member returns an entry once, and that copy needs it.
         """
         entry = parse_entry(raw)
         with self._database.lock:
             kind, owner = self._applier.verify(entry)
             if not self._writer.writes(kind, owner):
                 raise Conflict(f"feed {entry.header.feed_id.hex()[:12]} is not written here")
+            if self._is_replaced_by_a_copy(entry, kind):
+                raise Gap("a second copy of this home has continued its feeds", "the entries are returned to that one")
             if not self._writer.is_unverified(entry.header.feed_id):
                 self.receive(raw)
             elif self._hash_at_position_of(entry) != entry.hash:
                 keep_abandoned(self._database, entry)
+
+    def _is_replaced_by_a_copy(self, returned: ParsedEntry, kind: str) -> bool:
+        """Whether this process has stopped signing that feed, or knows no epoch that supersedes the entry."""
+        header, responses = returned.header, self._writer.member_responses
+        if header.feed_id in responses.stopped or responses.is_replaced:
+            return True
+        is_current = kind != "root" and header.epoch_id == self._reader.head(header.feed_id).epoch_id
+        return is_current and self._hash_at_position_of(returned) == returned.hash
 
     def _hash_at_position_of(self, entry: ParsedEntry) -> bytes | None:
         """The hash of the entry that is here in the place which this one claims."""
