@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from pathlib import Path
@@ -123,6 +124,8 @@ def coordinator(
                 " as FEDERATION_DOMAIN and MEMBER_DOMAIN say"
             )
         if not home.is_made:
+            if bool(os.environ.get("FEDERATION_DOMAIN")) != bool(os.environ.get("MEMBER_DOMAIN")):
+                note("founding a federation needs both FEDERATION_DOMAIN and MEMBER_DOMAIN")
             home.check()
         config = home.config()
         section = config.coordinator

@@ -101,13 +101,8 @@ def found_by_environment(
     not mounted, a new library would show as an empty one, and give up what the old one stored.
     """
     domain, member = environment.get("FEDERATION_DOMAIN", ""), environment.get("MEMBER_DOMAIN", "")
-    if home.is_made or not (domain or member):
+    if home.is_made or not domain or not member:
         return ""
-    if not (domain and member):
-        raise Misconfigured(
-            f"there is no home at {home.path}, and {'MEMBER_DOMAIN' if domain else 'FEDERATION_DOMAIN'} is not set",
-            "set it to found a federation; or join a friend's: collective federation join --invite CODE",
-        )
     if bucket_of(storage_place)[0]:
         raise Misconfigured(
             f"there is no home at {home.path}, and {storage_place} may have the storage of one",
