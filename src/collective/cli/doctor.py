@@ -87,7 +87,7 @@ def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
         mend = "switch on UPnP or NAT-PMP in the router's settings, or forward port 8001 there"
         yield Check("router", "warning", f"it opens no ports: {reach.router_problem}", mend)
     elif reach.router_asked:
-        yield Check("router", "ok", f"it opens the ports that other homes need{_told(reach)}")
+        yield Check("router", "ok", f"it opens the ports that other homes need{_own_addresses(reach)}")
 
 
 def _ports(
@@ -106,10 +106,10 @@ def _ports(
     else:
         mend = f"Are they running, and does that address lead here? {NEW_ADDRESS}"
         mend += f" If the only home with an open port is gone: {LET_SOMEBODY_IN}"
-        yield Check("ports", "warning", f"no other home is there to try them{_told(reach)}", mend)
+        yield Check("ports", "warning", f"no other home is there to try them{_own_addresses(reach)}", mend)
 
 
-def _told(reach: control_pb2.CheckReachReply) -> str:
+def _own_addresses(reach: control_pb2.CheckReachReply) -> str:
     return f"; this home gives its address as {', '.join(reach.own_places)}" if reach.own_places else ""
 
 

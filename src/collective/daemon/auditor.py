@@ -47,15 +47,12 @@ SHOWN_FIELDS = (
     "metadata",
     "grants",
 )
-MOST_CHARACTERS = 200  # of a setting
+MAX_SETTING_CHARACTERS = 200
 NOTED_EVENTS = frozenset({"member.admitted", "machine.enrolled", "certificate.renewed", "recovery.handed_out"})
 
 
 def audited(
-    handlers: Mapping[str, Handler],
-    log: AuditLog,
-    own: str,
-    path_of: Callable[[bytes, bytes], str],
+    handlers: Mapping[str, Handler], log: AuditLog, own: str, path_of: Callable[[bytes, bytes], str]
 ) -> Mapping[str, Handler]:
     """The same handlers, with administrative changes and other members' reads noted, and all reads counted.
 
@@ -144,7 +141,7 @@ def audited_submit(handler: Handler, log: AuditLog, reader: Reader) -> Handler:
     """The handler of other members' changes, with removals and moves noted: the catalogue keeps only who wrote."""
 
     async def submit(caller: Caller, request: submit_pb2.SubmitRequest) -> Any:
-        new = [  # one that is sent again is answered as if it were applied now
+        new = [  # before the commit: the reply says APPLIED for a repeated operation too
             (index, operation)
             for index, operation in enumerate(change.operation for change in request.operations[:OPERATIONS_PER_SUBMIT])
             if operation.WhichOneof("change") in ("unlink", "rename") and not reader.is_applied(operation.id)
@@ -165,7 +162,7 @@ def _removals(
     done: Sequence[tuple[feed_pb2.TreeOperation, submit_pb2.OperationOutcome]],
     caller: str,
 ) -> Iterator[tuple[str, dict[str, object]]]:
-    """(event, fields), the last first: each move is undone on the way, so that paths are those of their time."""
+    """(event, fields), newest first. Moves are undone on the way, so each path is the one before its operation."""
     tree, places = reader.tree.committed(), dict[int, tuple[int, bytes]]()
 
     def path(parent: int, name: bytes) -> str:
@@ -203,7 +200,7 @@ def _plain(value: object) -> object:
     if isinstance(value, str | bool | int):
         return value
     if isinstance(value, Mapping):
-        return [f"{key}:{one}"[:MOST_CHARACTERS] for key, one in sorted(value.items())]
+        return [f"{key}:{one}"[:MAX_SETTING_CHARACTERS] for key, one in sorted(value.items())]
     items: list[Any] = [*value]  # type: ignore[misc]  # a repeated field: capabilities, an invite's grants, or rights
     if isinstance(items[0], admission_pb2.InviteGrant):
         return [f"{_plain(grant.path)}:{'+'.join(_rights(grant.rights))}" for grant in items]

@@ -21,7 +21,7 @@ MOST_BYTES = 3900  # ntfy makes a file of a message beyond 4,096
 MOST_TITLE_CHARACTERS = 120
 APPRISE_REFUSALS = {
     204: ("it has no addresses to send to", "save a configuration under that key there"),
-    424: (  # the answer does not say whether anybody was reached
+    424: (  # the answer does not say whether any address was reached
         "some or all of its addresses failed, or all have tags",
         "its log says which; addresses with tags need ?tag=NAME at the end of the URL",
     ),
@@ -41,8 +41,7 @@ class Alert:
 
 @dataclass(frozen=True)
 class WebRequest:
-    """A POST with a JSON body. `refusals`: by status, the
-    (cause, remedy) of answers that have a meaning of their own."""
+    """A POST with a JSON body. `refusals`: the cause and the remedy for each status that means a failure here."""
 
     url: str
     document: Mapping[str, Any]

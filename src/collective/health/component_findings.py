@@ -345,7 +345,7 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
             "error",
             f"the mount at {directory} has ended: programs get errors there",
             f"a service restarts it by itself; without one: collective mount {shlex.quote(directory)} with its options."
-            " collective logs --process mount says why it ended, unless it was killed: `dmesg` shows a lack of memory",
+            " collective logs --process mount says why it ended; if not, look in `dmesg` for a lack of memory",
             "mount-ended",
             directory,
         )

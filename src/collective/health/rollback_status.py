@@ -35,7 +35,8 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
         kind = "replaced" if writer.member_responses.is_replaced else "old-database"
         yield Finding("error", rival, rollback_check.mend(writer), kind)
     elif rollback_check.is_only_moved(writer):
-        yield Finding("warning", "this home was moved, and keeps changes until it runs", "start it", "old-database")
+        what = "this home was moved: changes wait for its coordinator's first start"
+        yield Finding("warning", what, rollback_check.mend(writer), "old-database")
     elif (recovery := unverified_document(writer)) is not None:
         feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
         yield Finding(

@@ -174,14 +174,14 @@ class CoordinatorServices:
             **self.storage.handlers(),
             **self.membership.handlers,
         }
+        return audited(handlers, self.audit, own, self._path_of_version)
 
-        def path_of(store_id: bytes, version_id: bytes) -> str:
-            try:
-                return catalog.reader.tree.committed().path_of_version(store_id, version_id).decode(errors="replace")
-            except CollectiveError:
-                return ""
-
-        return audited(handlers, self.audit, own, path_of)
+    def _path_of_version(self, store_id: bytes, version_id: bytes) -> str:
+        try:
+            path = self.context.catalog.reader.tree.committed().path_of_version(store_id, version_id)
+        except CollectiveError:
+            return ""
+        return path.decode(errors="replace")
 
     def _reach_service(self) -> ReachService:
         context, inbound = self.context, self.inbound

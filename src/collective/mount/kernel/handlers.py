@@ -153,12 +153,12 @@ class Operations(pyfuse3.Operations):
 
     def _path_asked(self, handler: Callable[..., object], asked: Sequence[Any]) -> bytes:
         """Of the file or folder in a request, from the mount's top; empty where that is not known."""
-        first, second, *_ = *handler.__code__.co_varnames[1 : handler.__code__.co_argcount], "", ""
         with suppress(Exception):  # what failed for the request may fail again
             if handler.__name__ in FILE_HANDLE_CALLS:
                 return self._files.path_of(self._files.ino_of_handle(asked[0]))
-            if "inode" in first:
-                name = b"/" + asked[1] if first.startswith("parent") and "name" in second else b""
+            if 0 in _inode_places(handler):
+                is_entry = handler.__code__.co_varnames[1].startswith("parent")  # (parent, name, …)
+                name = b"/" + asked[1] if is_entry else b""
                 return self._files.path_of(self._ino(asked[0])) + name
         return b""
 

@@ -38,7 +38,7 @@ PORTS = {"calls": lane_pb2.LINE_CALLS, "data": lane_pb2.LINE_DATA, "node": lane_
 FIRST_PAUSE_SECONDS = 2.0
 LAST_PAUSE_SECONDS = 8.0
 LAST_SKIP_SECONDS = 600.0  # of hole punching while forwarding works: routers that pick ports at random go on doing so
-REMOVAL_SECONDS = 35.0  # two heartbeats, by which a member that missed the entry asks for it
+REMOVED_RELAY_SECONDS = 35.0  # two heartbeats, by which a member that missed the entry asks for it
 HEAD_START_SECONDS = 0.75  # a forwarded connection waits so long for hole punching
 
 Ask = Callable[[str, lane_pb2.LinePort.ValueType], Awaitable[socket.socket]]
@@ -95,7 +95,7 @@ class NatTraversal:
             for connection in (one for member in members for one in self.connections(member)):
                 if connection.peer_place in relays:
                     reason = Unreachable("the home in between was removed")
-                    asyncio.get_running_loop().call_later(REMOVAL_SECONDS, connection.abort, reason)
+                    asyncio.get_running_loop().call_later(REMOVED_RELAY_SECONDS, connection.abort, reason)
 
     async def _best(self, peer: FederatedAddress, place: str) -> socket.socket:
         """Open a connection of whichever kind succeeds first."""
