@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -211,3 +213,26 @@ def test_versions_copies_and_restoring(pair: tuple[Home, Home], tmp_path: Path, 
     home.ok("get", "/media/again/copy", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == large
     same_names(alice, bob, "/media")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_put_that_waited_for_the_owner_names_only_what_is_still_queued(
+    pair: tuple[Home, Home], tmp_path: Path, is_accepted: bool
+) -> None:
+    alice, bob = pair
+    (file := tmp_path / "letter").write_text("a letter")
+    bob.ok("put", file, "/media/before")  # fetches inode numbers
+    alice.stop()
+    if not is_accepted:
+        alice.ok("datastore", "revoke", "/media", "write", "bob@media.collective")
+    with ThreadPoolExecutor(1) as thread:
+        words = ("put", file, "/media/letter", "--level", "two", "--timeout", "40", "--json")
+        putting = thread.submit(bob.run, *words, stdin=subprocess.DEVNULL)
+        wait_for(lambda: pending(bob), "the file to be queued")
+        alice.start()
+        put = putting.result().json
+    if is_accepted:
+        assert (put["level"], put["staged"], put["notes"]) == ("two", 0, [])
+    else:
+        assert put["staged"] == 1

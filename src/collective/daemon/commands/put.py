@@ -17,6 +17,7 @@ from itertools import groupby
 from pathlib import Path
 
 from collective.catalog import DataStore, Node
+from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
@@ -58,6 +59,7 @@ SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: t
 LONG_WAIT_SECONDS = 5.0  # for a second copy; then the command says what it waits for
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
+QUEUED_WORDS = ": kept here, and "  # in the coordinator's note about a change that waits for its owner
 
 
 class TooLarge(Full):
@@ -218,6 +220,10 @@ async def put_path(
         finally:
             reminder.cancel()
         result.level_seconds = clock.monotonic() - began
+        if result.level == "two" and any(QUEUED_WORDS in note for note in result.notes):
+            queues = {one.reply.store_id for one in stored if one.reply.staged}
+            if not any(side.reader.has_queued(store_id, state) for store_id in queues for state in (WAITING, REFUSED)):
+                result.staged, result.notes = 0, [note for note in result.notes if QUEUED_WORDS not in note]
     return result
 
 
