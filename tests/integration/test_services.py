@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, free_ports, wait_for
 from support.units import UNITS, Manager, command_line
 
 NOBODY = 65534
@@ -101,3 +102,26 @@ def test_a_mount_outlives_its_coordinators(federation: Federation, public_folder
         mount.wait(20)
         manager.close()
     assert mount.returncode == 0
+
+
+def configure_alerts(home: Home, **alerts: object) -> None:
+    path = home.path / "config.json"
+    path.write_text(json.dumps({**json.loads(path.read_text()), "alerts": alerts}))
+
+
+@pytest.mark.long
+def test_status_names_secrets_of_alerts_that_cannot_be_read(federation: Federation, tmp_path: Path) -> None:
+    """Before the first alert is due, and only until the files are there."""
+    alice = federation.found()
+    token, password, server = tmp_path / "token", tmp_path / "password", f"127.0.0.1:{free_ports(1)[0]}"
+    hook = {"type": "json", "url": f"http://{server}"}
+    email = {"to": ["alice@example.org"], "server": server, "user": "alice", "password_file": str(password)}
+    configure_alerts(alice, email=email, webhooks=[{**hook, "token_file": str(token)}, hook])
+    alice.start()
+    assert [finding["message"] for finding in alice.status()["findings"]] == [
+        f"alerts cannot be sent (e-mail to alice@example.org): {password} cannot be read",
+        f"alerts cannot be sent (json at http://{server}): {token} cannot be read",
+    ]
+    token.write_text("a token")
+    password.write_text("a password")
+    assert alice.status()["findings"] == []

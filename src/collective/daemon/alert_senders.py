@@ -14,10 +14,13 @@ from contextlib import closing, suppress
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from collective.core.errors import Refused
+from collective.core.disk_errors import HUNG_HINT
+from collective.core.disk_threads import unless_hung
+from collective.core.errors import Misconfigured, Refused
 from collective.daemon.config_notify import TLS_PORT, AlertsSection, EmailConfig, WebhookConfig
 from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, unreachable
 from collective.health.alert_messages import Alert, write_webhook
@@ -30,23 +33,34 @@ class AlertSender(NamedTuple):
     """One way out. `name` is unique, stays the same over restarts, and holds no secret.
 
     `send` returns when the other side accepted the alert: whom it did not reach, "" when all have it. It raises a
-    CollectiveError when no recipient has it.
+    CollectiveError when no recipient has it. `secret_file`: that of its token or password, None if it needs none.
     """
 
     name: str
     send: Callable[[Alert], str]
+    secret_file: str | None = None
+
+    def check(self) -> None:
+        """Raises: Misconfigured if the secret cannot be read, so that no message could be sent."""
+        if (path := self.secret_file) is not None:
+            try:
+                unless_hung(Path(path), partial(read_secret, path))
+            except TimeoutError as error:
+                raise Misconfigured(f"{path} cannot be read: {error.strerror}", HUNG_HINT) from error
 
 
 def alert_senders(config: AlertsSection) -> Iterator[AlertSender]:
     """All that are configured."""
-    if config.email is not None:
-        yield AlertSender(f"e-mail to {', '.join(config.email.to)}", partial(_send_email, config.email))
+    if (email := config.email) is not None:
+        password_file = email.password_file if email.user else None
+        yield AlertSender(f"e-mail to {', '.join(email.to)}", partial(_send_email, email), password_file)
     taken: Counter[str] = Counter()  # receivers may differ in their secrets alone
     for webhook in config.webhooks:
         url = urlsplit(webhook.url)  # its path may be all that a stranger needs: ntfy's topic, apprise's key
         name = f"{webhook.type} at {url.scheme}://{url.netloc.rpartition('@')[2]}"
         taken[name] += 1
-        yield AlertSender(name if taken[name] == 1 else f"{name} ({taken[name]})", partial(_send_webhook, webhook))
+        name = name if taken[name] == 1 else f"{name} ({taken[name]})"
+        yield AlertSender(name, partial(_send_webhook, webhook), webhook.token_file or None)
 
 
 def _send_email(config: EmailConfig, alert: Alert) -> str:

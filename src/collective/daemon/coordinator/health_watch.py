@@ -115,8 +115,15 @@ class AlertService:
             raise Unreachable(f"it did not accept the message within {DEADLINE_SECONDS:.0f} s") from None
 
     def findings(self) -> list[Finding]:
-        """Ways of sending that fail."""
-        return list(self._problems.values())
+        """Ways of sending that failed, or would for lack of their secret. Blocks."""
+        problems = dict(self._problems)
+        for sender in self.senders:
+            try:
+                sender.check()
+            except CollectiveError as error:
+                what = f"alerts cannot be sent ({sender.name}): {error.message}"
+                problems[sender.name] = Finding("warning", what, error.hint, "alerts-failed", sender.name)
+        return list(problems.values())
 
 
 @dataclass(frozen=True)
