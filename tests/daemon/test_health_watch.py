@@ -44,6 +44,7 @@ class World:
             raise Unreachable("the database is busy")
         finding = {"severity": "warning", "message": f"{BOB} cannot be reached", "mend": "", "kind": "member-down"}
         return {
+            "health": "HEALTH_WARN" if self.is_away() else "HEALTH_OK",
             "available": not self.is_away(),
             "findings": [{**finding, "subject": BOB}] if self.is_away() else [],
             "peers": [{"member": BOB, "state": "alive", "connected": not self.is_away()}],

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -125,3 +126,16 @@ def test_status_names_secrets_of_alerts_that_cannot_be_read(federation: Federati
     token.write_text("a token")
     password.write_text("a password")
     assert alice.status()["findings"] == []
+
+
+@pytest.mark.long
+def test_systemd_is_told_the_first_line_of_status(federation: Federation, tmp_path: Path) -> None:
+    with closing(Manager(tmp_path)) as manager:
+        alice = federation.found(prefix=["env", f"NOTIFY_SOCKET={manager.address}"])
+        configure_alerts(alice, after=1)  # the health is checked every second
+        alice.start()
+        manager.wait_for("STATUS=HEALTH_OK")
+        (alice.path / "config.json").write_text("{")
+        line = alice.ok("status").out.splitlines()[0]
+        assert line.startswith("HEALTH_WARN: the coordinator will not start again")
+        manager.wait_for(f"STATUS={line}")

@@ -26,7 +26,7 @@ from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.daemon.runtime import run
-from collective.health.finding import UNKNOWN, exit_code, summary
+from collective.health.finding import UNKNOWN, exit_code, headline, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
 from collective.net.paths.connector import LOCAL_PROXY
 
@@ -49,8 +49,7 @@ def status(show_connections: bool) -> None:
     if wants_json():
         print_json(document)
         return
-    reasons = "; ".join(finding["message"] for finding in document["findings"])
-    say(f"{document['health']}{': ' + reasons if reasons else ''}")
+    say(headline(document))
     say_lines(finding_lines(document))
     state = "" if document["running"] else "  (left the federation)" if document["left"] else "  (not running)"
     say(f"{document['address']} of {document['federation']}{state}")

@@ -1,4 +1,4 @@
-"""Reports to systemd, if it started this process, when it is ready and that it is not stuck.
+"""Reports to systemd, if it started this process, when it is ready, how it is, and that it is not stuck.
 
 Source: sd_notify(3), "Notes": one datagram of lines NAME=VALUE to the socket that NOTIFY_SOCKET names;
 sd_watchdog_enabled(3).
@@ -13,11 +13,13 @@ import socket
 from functools import cache
 from pathlib import Path
 
+from collective.core.printable import printable
 from collective.core.whole_files import text_or_empty
 
 OWN_CGROUP = Path("/proc/self/cgroup")
 
 SEND_SECONDS = 1.0  # a manager that does not listen holds up nothing
+MOST_CHARACTERS = 500  # of a status; systemd drops a datagram of more than 4,096 bytes
 
 
 def notify_service_manager(state: str, words: str = "") -> None:
@@ -25,7 +27,8 @@ def notify_service_manager(state: str, words: str = "") -> None:
     address = _address()
     if not address:
         return
-    lines = [line for line in (state, words and f"STATUS={' '.join(words.split())}") if line]
+    status = printable(" ".join(words.split()))[:MOST_CHARACTERS]
+    lines = [line for line in (state, words and f"STATUS={status}") if line]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sending:
             sending.settimeout(SEND_SECONDS)

@@ -36,10 +36,16 @@ class Finding:
 
 
 def verdict(findings: Sequence[Finding]) -> str:
-    """The report's first line."""
+    """The report's first word."""
     if any(finding.severity == "error" for finding in findings):
         return "HEALTH_ERR"
     return "HEALTH_WARN" if findings else "HEALTH_OK"
+
+
+def headline(report: Mapping[str, Any]) -> str:
+    """The verdict with its reasons, in one line."""
+    reasons = "; ".join(finding["message"] for finding in report["findings"])
+    return f"{report['health']}{reasons and ': '}{reasons}"
 
 
 def exit_code(report: Mapping[str, Any]) -> int:

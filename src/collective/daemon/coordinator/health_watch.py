@@ -1,4 +1,4 @@
-"""Checks the home's health periodically, records it, and sends alerts to the owner by every configured way."""
+"""Checks the home's health periodically, records it, reports it to systemd, and sends alerts to the owner."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.background import guarded
+from collective.daemon.service_manager import notify_service_manager
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
 from collective.health.alerts import AlertState, DueAlerts
 from collective.health.expected_absence import COPIES_AWAY
+from collective.health.finding import headline
 from collective.health.history import HealthHistory
 
 if TYPE_CHECKING:
@@ -158,6 +160,7 @@ class HealthWatch:
                 began = self.clock.monotonic()
                 report = await self.report()
                 now = self.clock.monotonic()
+                notify_service_manager("", headline(report))
                 elapsed, looked = min(began - looked, 2 * rest), began  # after a pause of the process it is not known
                 rest = min(MOST_SECONDS, max(least, REST_FACTOR * (now - began)))
                 if await self.note(report, elapsed) or now - saved >= SAVE_SECONDS:
