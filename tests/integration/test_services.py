@@ -139,3 +139,12 @@ def test_systemd_is_told_the_first_line_of_status(federation: Federation, tmp_pa
         line = alice.ok("status").out.splitlines()[0]
         assert line.startswith("HEALTH_WARN: the coordinator will not start again")
         manager.wait_for(f"STATUS={line}")
+
+
+@pytest.mark.long
+def test_each_line_in_the_log_of_a_node_has_a_time(federation: Federation) -> None:
+    alice = federation.found()
+    alice.start()
+    lines = [json.loads(line) for line in alice.ok("logs", "--process", "node", "--json").out.splitlines()]
+    assert all(line["time"] and line["event"] for line in lines)
+    assert (lines[0]["event"], lines[0]["address"]) == ("node.ready", f"127.0.0.1:{alice.ports[2]}")

@@ -223,7 +223,9 @@ def _fork_children() -> None:
             "network": "",
             "program": "",
         }
-        pid = ask(line, question, (reading, stdout.fileno(), stderr.fileno()))
+        with open(os.devnull, "wb") as null:  # noqa: ASYNC230
+            output = null if stdout == subprocess.DEVNULL else stdout
+            pid = ask(line, question, (reading, output.fileno(), stderr.fileno()))
         os.close(reading)
         return _Child(pid, os.fdopen(writing, "wb") if writing >= 0 else None)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -67,7 +68,8 @@ class NodeChild:
     async def _run_one(self) -> int:
         """Its exit code."""
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
-        process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
+        # its stdout has only the line `ready`, without a time; the event `node.ready` says the same
+        process = await start_process(self._arguments, self._log_path, stdin=PIPE, stdout=DEVNULL)
         self.pid = process.pid
         self._observer.info("node.started", pid=process.pid)
         code = await _exit_code(process)
@@ -129,7 +131,7 @@ async def start_process(
     arguments: Sequence[str],
     log_path: Path,
     *,
-    stdin: int = asyncio.subprocess.DEVNULL,
+    stdin: int = DEVNULL,
     stdout: int | None = None,
 ) -> asyncio.subprocess.Process:
     """This program as a child; what it writes goes to the log, unless `stdout` says otherwise.

@@ -126,6 +126,7 @@ async def run_node(
         )
         async with asyncio.TaskGroup() as group:
             registering = group.create_task(registration.keep(request, places, host, port))
+            observer.info("node.ready", address=join_host_port(host, port), storage_path=settings.storage_path)
             ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
             background = [
                 registering,
