@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.networks import Network, require_namespaces
+
+from collective.cli.doctor import _other_ports
+from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -29,6 +34,9 @@ def test_what_doctor_finds(federation: Federation) -> None:
     wait_for(lambda: {check["state"] for check in checks(bob, "ports")} == {"ok"}, "others to keep lines to bob")
     said = checks(bob, "ports")[0]["message"]
     assert "over a reverse connection that this home keeps to it, not at 127.0.0.1:1: nothing listens" in said
+    (other_port,) = checks(bob, "endpoint")
+    assert other_port["message"] == f"no other home reaches 127.0.0.1:1, and this home listens on port {bob.ports[0]}"
+    assert checks(alice, "endpoint") == checks(alice, "DNS") == []
     for subject in ("certificates", "disk", "coordinator"):
         assert {check["state"] for check in checks(alice, subject)} == {"ok"}
     bob.stop()
@@ -40,3 +48,29 @@ def test_doctor_reads_the_configuration_of_a_home_that_never_ran(federation: Fed
     alice = federation.found("alice")
     (alice.path / "config.json").write_text('{"coordinator": {"lisen": ":8001"}}')
     assert "lisen" in alice.run("doctor").err
+
+
+@pytest.mark.long
+def test_doctor_names_a_member_whose_name_does_not_resolve(federation: Federation) -> None:
+    """Also while another address works. No query leaves the namespaces."""
+    require_namespaces()
+    with closing(Network()) as network:
+        here, there = network.host("alice"), network.host("bob")
+        alice = federation.found("alice", address=here.address, prefix=here.prefix)
+        alice.start()
+        endpoints = [f"lan:{there.address}:8001", "direct:bob.invalid:8001"]
+        federation.join(
+            "bob", address=there.address, prefix=there.prefix, ports=[8001, 8002, 8003], endpoints=endpoints
+        ).start()
+        federation.connected()
+        (check,) = wait_for(lambda: checks(alice, "DNS"), "the name to be looked up")
+        assert check["message"] == "bob.media.collective at bob.invalid:8001: DNS does not know that name"
+
+
+def test_a_forwarded_port_is_named_only_while_nobody_reaches_it() -> None:
+    listening = [feed_pb2.Endpoint(grpc="127.0.0.1:8001", lane="127.0.0.1:8002")]
+    reach = control_pb2.CheckReachReply(own_places=["192.168.1.10:8001", "alice.example.org:443"])
+    (check,) = _other_ports(reach, listening)
+    assert "unless port 443 is forwarded to 8001" in check.mend
+    reach.answers.add().places.add(endpoint=feed_pb2.Endpoint(grpc="alice.example.org:443"))
+    assert not list(_other_ports(reach, listening))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 
 import click
@@ -15,7 +15,9 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
-from collective.wire import control_pb2
+from collective.net.endpoints import parse_host_port
+from collective.net.rpc.calls import UNKNOWN_NAME
+from collective.wire import control_pb2, feed_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
 COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
@@ -52,7 +54,7 @@ def _run_checks(home: Home) -> list[Check]:
     try:
         document = read_status(home, need_running=True)
         reach = call(home, control_pb2.CheckReachRequest(), control_pb2.CheckReachReply, need_running=True)
-        paths = call(home, control_pb2.ShowPathsRequest(), control_pb2.ShowPathsReply, need_running=True)
+        paths = call(home, control_pb2.ShowPathsRequest(measure=True), control_pb2.ShowPathsReply, need_running=True)
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         home.config()  # a fault in it would keep the coordinator from starting
@@ -66,6 +68,8 @@ def _run_checks(home: Home) -> list[Check]:
         *_clocks(reach.answers),
         *_router(reach),
         *_ports(reach, paths, any_peers=bool(document["peers"])),
+        *_other_ports(reach, home.listening() if document["peers"] else ()),
+        *_unknown_names(paths),
         *(
             Check("health", finding["severity"], finding["message"], finding["mend"])
             for finding in document["findings"]
@@ -107,6 +111,29 @@ def _ports(
         mend = f"Are they running, and does that address lead here? {NEW_ADDRESS}"
         mend += f" If the only home with an open port is gone: {LET_SOMEBODY_IN}"
         yield Check("ports", "warning", f"no other home is there to try them{_own_addresses(reach)}", mend)
+
+
+def _other_ports(reach: control_pb2.CheckReachReply, listening: Sequence[feed_pb2.Endpoint]) -> Iterator[Check]:
+    """Published addresses that no member reached, and whose port is not the coordinator's. A port forward makes that
+    difference right, so it is no finding by itself."""
+    if reach.router_asked and not reach.router_problem:  # the router chose the outer port
+        return
+    reached = {place.endpoint.grpc for answer in reach.answers for place in answer.places if not place.calls_reason}
+    for here in listening:
+        port, data_port = parse_host_port(here.grpc)[1], parse_host_port(here.lane)[1]  # either answers calls
+        for place in reach.own_places:
+            if place not in reached and (published := parse_host_port(place)[1]) not in (port, data_port):
+                message = f"no other home reaches {place}, and this home listens on port {port}"
+                mend = f"unless port {published} is forwarded to {port}, correct `network.endpoints` or --listen"
+                yield Check("endpoint", "warning", message, mend)
+
+
+def _unknown_names(paths: control_pb2.ShowPathsReply) -> Iterator[Check]:
+    mend = "check this machine's name server; else that member corrects its DNS record or `network.endpoints`"
+    for member in paths.members:
+        for path in member.paths:
+            if UNKNOWN_NAME in path.reason:
+                yield Check("DNS", "warning", f"{member.member} at {path.endpoint}: {UNKNOWN_NAME}", mend)
 
 
 def _own_addresses(reach: control_pb2.CheckReachReply) -> str:

@@ -19,6 +19,7 @@ Reply = TypeVar("Reply", bound=Message)
 MESSAGE_LIMIT_BYTES = 64 * MIB
 ERROR_KEY = "collective-error-bin"
 VERSIONS_KEY = "collective-versions"
+UNKNOWN_NAME = "DNS does not know that name"
 REASONS = {
     "Socket closed": "the connection was closed at once",
     "Connection reset": "the connection was closed at once",
@@ -26,8 +27,8 @@ REASONS = {
     "ping timeout": "no answer any more",
     "No route to host": "there is no such machine in that network",
     "Network is unreachable": "there is no way to that network",
-    "resolving": "DNS does not know that name",
-    "DNS resolution": "DNS does not know that name",
+    "resolving": UNKNOWN_NAME,
+    "DNS resolution": UNKNOWN_NAME,
 }
 """Why a connection failed, in plain words, by a part of gRPC's message."""
 OPTIONS = (
