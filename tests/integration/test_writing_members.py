@@ -9,7 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, Outcome, wait_for
+
+BOB = "bob@media.collective"
 
 
 @pytest.fixture
@@ -215,24 +217,100 @@ def test_versions_copies_and_restoring(pair: tuple[Home, Home], tmp_path: Path, 
     same_names(alice, bob, "/media")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("is_accepted", [True, False])
-def test_a_put_that_waited_for_the_owner_names_only_what_is_still_queued(
-    pair: tuple[Home, Home], tmp_path: Path, is_accepted: bool
-) -> None:
+def put_until_the_owner_is_back(
+    pair: tuple[Home, Home], source: Path, store: str, change: tuple[str, ...], *more: str
+) -> Outcome:
+    """bob puts `source` at level two while alice is stopped. She starts again with a `change` that he does not know."""
     alice, bob = pair
-    (file := tmp_path / "letter").write_text("a letter")
-    bob.ok("put", file, "/media/before")  # fetches inode numbers
+    (before := source.with_name("before")).write_text("x")
+    wait_for(lambda: bob.run("put", before, f"{store}/before", "--level", "two").code == 0, "inode numbers")
     alice.stop()
-    if not is_accepted:
-        alice.ok("datastore", "revoke", "/media", "write", "bob@media.collective")
+    bob.stop()
+    bob.start()  # else it takes her for reachable, and the commit itself may still get her answer
+    if change:
+        alice.ok("datastore", *change)
     with ThreadPoolExecutor(1) as thread:
-        words = ("put", file, "/media/letter", "--level", "two", "--timeout", "40", "--json")
-        putting = thread.submit(bob.run, *words, stdin=subprocess.DEVNULL)
+        words = ("put", source, f"{store}/new", "--level", "two", "--json", *more)
+        putting = thread.submit(bob.run, *words, stdin=subprocess.DEVNULL, timeout=40)  # far less than `put` may wait
         wait_for(lambda: pending(bob), "the file to be queued")
         alice.start()
-        put = putting.result().json
-    if is_accepted:
-        assert (put["level"], put["staged"], put["notes"]) == ("two", 0, [])
-    else:
-        assert put["staged"] == 1
+        return putting.result()
+
+
+@pytest.mark.long
+def test_a_put_that_waited_for_the_owner_says_nothing_of_the_queue(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    (file := tmp_path / "letter").write_text("a letter")
+    put = put_until_the_owner_is_back(pair, file, "/media", ())
+    assert (put.code, put.json["level"], put.json["staged"], put.json["notes"]) == (0, "two", 0, [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("size_bytes", "may_read"), [(1, True), (100_000, True), (1, False)])
+def test_a_put_fails_when_the_owner_refuses_its_queued_file(
+    pair: tuple[Home, Home], tmp_path: Path, size_bytes: int, may_read: bool
+) -> None:
+    alice, bob = pair
+    store = "/media" if may_read else "/inbox"
+    if not may_read:
+        alice.ok("datastore", "create", store)
+        alice.ok("datastore", "grant", store, "write", BOB)
+    (file := tmp_path / "letter").write_bytes(os.urandom(size_bytes))
+    put = put_until_the_owner_is_back(pair, file, store, ("revoke", store, "write", BOB))
+    assert (put.code, put.json["level"], put.json["holders"]) == (1, "local", ["bob.media.collective"])
+    assert (put.json["failed"], put.json["staged"], put.json["notes"]) == ([str(file)], 1, [])
+    assert pending(bob)[0]["reason"] in put.err
+    assert "pending --retry" in put.err
+
+
+@pytest.mark.long
+def test_of_a_folder_only_the_files_beyond_the_quota_fail(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    """They fail again as long as they are refused, and do not fail a put of other files."""
+    alice, bob = pair
+    (folder := tmp_path / "folder").mkdir()
+    (small := folder / "a small one").write_text("x")
+    (large := folder / "large").write_bytes(os.urandom(3000))
+    put = put_until_the_owner_is_back(pair, folder, "/media", ("set", "/media", "--quota", "1000"))
+    assert (put.code, put.json["failed"], put.json["staged"]) == (1, [str(large)], 1)
+    assert "quota" in put.err
+    for path in ("/media/other", "/media/other", "/media/new/a small one"):
+        put = bob.ok("put", small, path, "--level", "two", "--json")
+        assert (put.json["level"], put.json["staged"], put.json["notes"]) == ("two", 0, [])
+    alice.ok("datastore", "set", "/media", "--quota", "none")
+    wait_for(lambda: "refused it" in bob.run("put", folder, "/media/new", "--level", "two").err, "the quota to end")
+    assert bob.run("put", "--move", large, "/media/new/large").code == 1
+    assert large.exists()
+    bob.ok("pending", "--retry")
+    bob.ok("put", folder, "/media/new", "--level", "two")
+    assert names(alice, "/media/new") == ["a small one", "large"]
+
+
+@pytest.mark.long
+def test_a_move_keeps_what_the_owner_refuses(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    (file := tmp_path / "letter").write_text("a letter")
+    put = put_until_the_owner_is_back(pair, file, "/media", ("revoke", "/media", "write", BOB), "--move")
+    assert (put.code, put.json["level"], put.json["kept"], file.exists()) == (1, "local", 1, True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("size_bytes", [1, 100_000])
+def test_fsync_of_a_backup_fails_for_a_refused_file_alone(
+    pair: tuple[Home, Home], tmp_path: Path, size_bytes: int
+) -> None:
+    alice, bob = pair
+    alice.ok("datastore", "create", "/backups", "--strategy", "backup", "--replicas", "2")
+    alice.ok("datastore", "grant", "/backups", "read,write", BOB)
+    (tmp_path / "first").write_text("x")
+    wait_for(lambda: bob.run("put", tmp_path / "first", "/backups/first").code == 0, "the right to arrive")
+    (library := tmp_path / "library").mkdir()
+    bob.ok("mount", library)
+    alice.stop()
+    alice.ok("datastore", "revoke", "/backups", "write", BOB)
+    with (library / "backups/refused").open("wb", buffering=0) as file:
+        file.write(os.urandom(size_bytes))
+        os.fsync(file.fileno())
+        alice.start()
+        wait_for(lambda: {one["state"] for one in pending(bob)} == {"refused"}, "the refusal")
+        with pytest.raises(PermissionError):
+            os.fsync(file.fileno())
+    with (library / "backups/first").open("rb") as file:
+        os.fsync(file.fileno())

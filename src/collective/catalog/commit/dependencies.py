@@ -28,7 +28,7 @@ CLOCK_SLACK_SECONDS = 10  # a smaller step back is waited out
 _REASON_PREFIX = "an earlier change was refused (see `collective pending`): "
 
 
-def _inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
+def inodes_changed_by(operation: feed_pb2.TreeOperation) -> set[int]:
     """Without the folders in which it gives or takes names."""
     named = operation.create.inode or operation.link.inode or operation.unlink.inode or operation.rename.inode
     return {named or changed_inode(operation), operation.rename.replaced_inode} - {0}
@@ -47,7 +47,7 @@ def _brings_file(operation: feed_pb2.TreeOperation) -> bool:
 
 def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
     kind = str(operation.WhichOneof("change"))
-    for inode in _inodes_changed_by(operation):
+    for inode in inodes_changed_by(operation):
         yield "inode", inode
         if kind in LASTING:
             yield kind, inode
@@ -59,7 +59,7 @@ def _blocked_keys(operation: feed_pb2.TreeOperation) -> Iterator[Key]:
 
 
 def _needed_keys(view: CommitView | None, operation: feed_pb2.TreeOperation) -> Iterator[Key]:
-    for inode in _inodes_changed_by(operation):
+    for inode in inodes_changed_by(operation):
         yield from (("create", inode), ("inode", inode))
     for place in named_places(operation):
         yield from (("create", place[0]), place)

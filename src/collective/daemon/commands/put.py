@@ -16,8 +16,9 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 
-from collective.catalog import DataStore, Node
+from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
+from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
@@ -59,7 +60,7 @@ SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: t
 LONG_WAIT_SECONDS = 5.0  # for a second copy; then the command says what it waits for
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
 LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
-QUEUED_WORDS = ": kept here, and "  # in the coordinator's note about a change that waits for its owner
+AFTER_REFUSAL = "once the cause has ended: collective pending --retry; `collective pending` lists what is kept here"
 
 
 class TooLarge(Full):
@@ -89,7 +90,7 @@ class PutResult:
     `asked`: the level waited for, the user's or else the DataStore's default. `staged`: files in the write queue.
     `removed` and `kept`: the source files and links that a move deleted, and those that it did not. `notes`: for the
     user, such as conflict names. `failures`: files that could not be stored. `refused_by_members`: no other home will
-    take any of it.
+    take any of it. `refused_by_owner`: some of the `failures` were queued, and then refused.
     """
 
     files: int = 0
@@ -106,6 +107,7 @@ class PutResult:
     reason: str = ""
     staged: int = 0
     refused_by_members: bool = False
+    refused_by_owner: bool = False
     removed: int = 0
     kept: int = 0
     notes: list[str] = field(default_factory=list)
@@ -155,10 +157,12 @@ _Outcomes = dict[bytes, _UploadedFile | CollectiveError]  # by path in the libra
 
 @dataclass(frozen=True)
 class _CommittedBatch:
-    """What was committed together, to wait for its level."""
+    """What was committed together, to wait for its level. `queued`: the sources that the owner may not have, with
+    their modes, by a key of `refusal_reasons`."""
 
     reply: control_pb2.CommitReply
     version_ids: list[bytes]
+    queued: list[tuple[int | bytes, str, int]]
 
 
 async def put_path(
@@ -191,7 +195,7 @@ async def put_path(
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
     async with open_control(home, need_running=needs_node) as control, open_read_side(home, clock) as side:
         await flush_mounts(control, (file.path for file in files))
-        began = clock.monotonic()
+        began, began_nanoseconds = clock.monotonic(), int(clock.wall() * 1e9)
         if removal is not None:
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
@@ -220,11 +224,30 @@ async def put_path(
         finally:
             reminder.cancel()
         result.level_seconds = clock.monotonic() - began
-        if result.level == "two" and any(QUEUED_WORDS in note for note in result.notes):
-            queues = {one.reply.store_id for one in stored if one.reply.staged}
-            if not any(side.reader.has_queued(store_id, state) for store_id in queues for state in (WAITING, REFUSED)):
-                result.staged, result.notes = 0, [note for note in result.notes if QUEUED_WORDS not in note]
+        await asyncio.to_thread(_add_late_answers, side.reader, stored, began_nanoseconds, result)
     return result
+
+
+def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanoseconds: int, result: PutResult) -> None:
+    """Correct `result` by what the owners have answered to its queued changes. The level says nothing about refused
+    ones."""
+    queues = {one.reply.store_id for one in stored if one.queued}
+    is_waiting = any(reader.has_queued(store_id, WAITING) for store_id in queues)
+    reasons = {store_id: refusal_reasons(reader, store_id, began_nanoseconds) for store_id in queues}
+    refused = {
+        source: (one.reply.store_id, reasons[one.reply.store_id][key], mode)
+        for one in stored
+        for key, source, mode in one.queued
+        if key in reasons[one.reply.store_id]
+    }
+    for source, (store_id, reason, _) in refused.items():
+        result.failures.add(source, Refused(f"{reader.store(store_id).owner} refused it: {reason}", AFTER_REFUSAL))
+    if refused:
+        result.refused_by_owner, result.level, result.holders = True, "local", [reader.own_domain]
+    if (refused and not is_waiting) or (result.level == "two" and not result.kept):
+        outdated = {note for one in stored if one.reply.staged for note in one.reply.notes[:1]}
+        result.notes = [note for note in result.notes if note not in outdated]
+        result.staged = sum(stat.S_ISREG(mode) for _, _, mode in refused.values())
 
 
 def _by_datastore(
@@ -542,7 +565,7 @@ class _Put:
             return
         by_file = [list(names) for _, names in groupby(ready, lambda one: one.file.same_file or one.file.path)]
         try:
-            reply = await self.control.call(self._request(ready), control_pb2.CommitReply)
+            reply = await self.control.call(request := self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
             if error.hint == SEND_AGAIN and not is_sent_again:
                 await self._commit(await self._upload([one.file for one in ready]), is_sent_again=True)
@@ -558,9 +581,10 @@ class _Put:
             for one in ready:
                 self._fail(one.file, self._refuse(ready[0].file, error))
             return
-        self._stored.append(
-            _CommittedBatch(reply, [one.put.content.version_id for one in ready if one.put.content.version_id])
-        )
+        version_ids = [one.put.content.version_id for one in ready if one.put.content.version_id]
+        may_be_queued = any(self.side.reader.has_queued(reply.store_id, state) for state in (WAITING, REFUSED))
+        queued = await asyncio.to_thread(self._identify, ready, request.id.random) if may_be_queued else []
+        self._stored.append(_CommittedBatch(reply, version_ids, queued))
         files = [one for one in ready if stat.S_ISREG(one.put.mode)]
         self.result.files += len(files)
         self.result.staged += len(files) if reply.staged else 0
@@ -572,6 +596,15 @@ class _Put:
         self.result.refused_by_members |= reply.refused_by_members
         if self.removal is not None:
             await self._remove_sources(self.removal, ready, reply)
+
+    def _identify(self, ready: list[_UploadedFile], request_id: bytes) -> list[tuple[int | bytes, str, int]]:
+        """`_CommittedBatch.queued`. Inodes are looked up now, since other members' changes may take the names. Without
+        READ there is no tree, and the file's only operation has the request's id."""
+        found = []
+        for one in ready:
+            node = self.side.reader.tree.find(one.file.path, self.owner or None) if self.store.readable else None
+            found.append((node.number if node else request_id, str(one.file.source), one.put.mode))
+        return found
 
     async def _remove_sources(
         self, removal: SourceRemoval, ready: list[_UploadedFile], reply: control_pb2.CommitReply
@@ -637,7 +670,7 @@ async def _await_level(
                 store_id=one.reply.store_id,
                 version_id=waiting[0],
                 more_versions=waiting[1:] if waiting[0] else [],  # `holders` is to be of a version
-                position=one.reply.position,
+                position=None if one.reply.staged else one.reply.position,  # it has only the answered part
                 level="two",
                 timeout_milliseconds=int(timeout_seconds * 1000),
                 unless_away=not result.insists,

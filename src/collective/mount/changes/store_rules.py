@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from collective.catalog import Reader
+from collective.catalog.commit.outbox import REFUSED
+from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.space_used import QuotaLeft, count_for, counted_state, quota_left
 from collective.catalog.state.kept_files import (
@@ -51,6 +53,12 @@ class StoreRules:
         self._clock = clock
         self._kept: dict[bytes, tuple[float, DataStore, KeptFiles]] = {}
         self._quotas = defaultdict[bytes, _Quota](_Quota)
+
+    async def refusal_of(self, store: DataStore, node: Node) -> str | None:
+        """The owner's reason, if it has refused the file's creation, a link or a content that this home shows."""
+        if not self._reader.has_queued(store.feed_id, REFUSED):
+            return None
+        return (await asyncio.to_thread(refusal_reasons, self._reader, store.feed_id)).get(node.number)
 
     # ------------------------------------------------------------ append-only
 

@@ -279,7 +279,7 @@ class FileContents:
 
     async def _reach_level(self, node: Node, store: DataStore) -> None:
         """Where the DataStore asks for two homes, wait for the second copy. Without one, log a warning and accept the
-        local copy. Raises: what keeps the content from this home's own nodes."""
+        local copy. Raises: what keeps the content from this home's own nodes; Refused if the owner has refused it."""
         if not store.asks_for_two_homes:
             return
         level = reason = ""
@@ -292,11 +292,14 @@ class FileContents:
         except (Unreachable, TimeoutError) as error:
             reason = str(error)
         path = store.path.decode(errors="replace")
-        if level == "two":
+        refusal = await self._rules.refusal_of(store, node)
+        if level == "two" and refusal is None:
             self.unreplicated_syncs.pop(path, None)
         else:
             self.unreplicated_syncs[path] = self.unreplicated_syncs.get(path, 0) + 1
-            self._observer.warning("mount.level_not_reached", path=path, level="local", reason=reason)
+            self._observer.warning("mount.level_not_reached", path=path, level="local", reason=refusal or reason)
+        if refusal is not None:
+            raise Refused(f"{store.owner} refused it: {refusal}", "see `collective pending`")
 
 
 def _is_zeros(data: bytes) -> bool:

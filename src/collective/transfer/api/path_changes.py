@@ -274,10 +274,9 @@ class PathChangeService:
         if answer.position.seq:
             reply.position.CopyFrom(answer.position)
         failed = [one for one in answer.outcomes if one.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED)]
-        reply.staged = reply.staged or any(one.outcome == submit_pb2.STAGED for one in answer.outcomes)
         for one in answer.outcomes:
-            if one.outcome == submit_pb2.STAGED and one.reason not in reply.notes:
-                reply.notes.append(one.reason)
+            if one.outcome == submit_pb2.STAGED:
+                _mark_staged(reply, one.reason)
             if one.outcome == submit_pb2.CONFLICT and len(reply.notes) < NOTES_PER_REPLY:
                 reply.notes.append(f"kept as {path_text(one.name)}: {one.reason}")
         if not failed:
@@ -445,9 +444,15 @@ def _mark_unconfirmed(request: control_pb2.CommitRequest, plan: Plan, reply: con
     files = files_of(request)
     operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)
-    if not reply.staged and brought < sum(not stat.S_ISDIR(file.mode) for file in files):
+    if brought < sum(not stat.S_ISDIR(file.mode) for file in files):
+        _mark_staged(reply, "what is there already may be kept at this home alone so far")
+
+
+def _mark_staged(reply: control_pb2.CommitReply, reason: str) -> None:
+    """The reason becomes the first note, which `put` drops if the owner answers while it waits."""
+    if not reply.staged:
         reply.staged = True
-        reply.notes.append("what is there already may be kept at this home alone so far")
+        reply.notes.insert(0, reason)
 
 
 class _NothingDone(CollectiveError):

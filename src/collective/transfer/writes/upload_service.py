@@ -15,6 +15,7 @@ from itertools import takewhile
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
 from collective.catalog.commit.adopted_queue import replacement_of
+from collective.catalog.commit.refused_files import is_refused_version
 from collective.catalog.hosted import offered_by
 from collective.catalog.proofs import failed_members
 from collective.catalog.snapshots.kept import hosted_copies
@@ -93,7 +94,7 @@ class UploadService:
     async def await_level(self, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
         """Wait until two members hold a version or entry, or the timeout; with `unless_away` only while a member that
         could hold it is reachable. The reply has the level reached. Without version and position, it waits for all
-        earlier changes to the DataStore."""
+        earlier changes to the DataStore except refused ones: only the caller knows which of those concern it."""
         if not request.position.seq and (new := replacement_of(self.catalog.reader, request.store_id)):
             request.store_id = new.feed_id
         began = self.catalog.clock.monotonic()
@@ -120,6 +121,8 @@ class UploadService:
                 reason = f"there is no room for it at {', '.join(sorted(full))}"
             if reason and unreadable:
                 reason = f"the copy at {min(unreadable)} cannot be read: its storage nodes do not answer"
+            if reason and is_refused_version(self.catalog.reader, request.store_id, request.version_id):
+                left, reason = 0.0, "the DataStore's owner has refused it"
             readable = self.catalog.reader.active_members().keys() - silent
             if level == LEVEL_TWO and hosted_copies(self.catalog.reader, request.store_id, readable) == 0:
                 level, reason = LEVEL_LOCAL, "no second member holds the DataStore's snapshot, which a recovery needs"
@@ -151,7 +154,7 @@ class UploadService:
         return (members.keys() & placed) - {own} - full
 
     def _last_entry(self, store_id: bytes) -> feed_pb2.Position:
-        """The entry that carries the last change made here; an empty one while changes wait for their owner."""
+        """The head of the DataStore's feed; an empty position while changes wait for their owner."""
         if outbox.has_work(self.catalog.writer, store_id):
             return feed_pb2.Position()
         return self.catalog.reader.heads().get(store_id, feed_pb2.Position())
