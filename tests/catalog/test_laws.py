@@ -182,8 +182,7 @@ def test_a_fork_is_kept_and_stops_the_feed(federation: TestFederation, tmp_path:
     assert bob.database.rows("SELECT seq FROM forks") == [(position + 1,)]
     put(alice, b"/media/third")
     (third,) = alice.writer.entries_after(store, position + 1)
-    with pytest.raises(Conflict):
-        bob.receiver.receive(third)
+    assert not bob.receiver.receive(third)
     with pytest.raises(Conflict):
         alice.receiver.receive(second)  # a foreign entry of an own feed …
     with pytest.raises(Misconfigured):

@@ -663,7 +663,7 @@ def test_returned_entries_that_wait_delay_no_other_feed(three: TestFederation, m
     three.exchange("alice", "bob")
     media = datastores.own_datastore_at(alice.writer, b"/media").feed_id
     monkeypatch.setattr("collective.catalog.recovery.reapply.ENTRIES_PER_ROUND", 2)
-    monkeypatch.setattr(alice.writer, "is_forked", lambda feed_id: feed_id == media)
+    monkeypatch.setattr(alice.writer, "is_unverified", lambda feed_id: feed_id == media)
     three.exchange("alice", "bob", "carol")
     assert alice.reader.tree.find(b"/photos/one")
 

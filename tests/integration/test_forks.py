@@ -1,4 +1,4 @@
-"""Real processes: a copied home signs two histories. Both are kept, everybody is told, the first one counts."""
+"""Real processes: a copied home signs two histories. Its owner is told, and a restart merges them."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ def first_line(home: Home) -> str:
     return home.run("status").out.partition("\n")[0]
 
 
-def test_two_histories_are_kept_and_told(federation: Federation, tmp_path: Path) -> None:
-    """bob's whole home is put back as it was, heads too, so that nothing betrays it; it signs another entry in the
-    place of one that alice has. She keeps the first, holds the second as evidence, and both homes say what is wrong."""
+@pytest.mark.parametrize(("lost", "since"), [(4, 1), (1, 4)])
+def test_a_home_that_went_back_to_an_image_is_merged(federation: Federation, tmp_path: Path, lost, since) -> None:
+    """bob's whole home is put back as it was, heads too, so that nothing betrays it; it signs other entries in the
+    places of those that alice has. Both homes say what is wrong, and after bob's restart both have all files."""
     alice = federation.found("alice")
     alice.start()
     bob = federation.join("bob")
@@ -36,34 +37,44 @@ def test_two_histories_are_kept_and_told(federation: Federation, tmp_path: Path)
     federation.connected()
     bob.ok("datastore", "create", "/bobs")
     bob.ok("datastore", "grant", "/bobs", "read", "alice@media.collective")
-    bob.ok("mkdir", "/bobs/first")
-    wait_for(lambda: "first/" in alice.run("ls", "/bobs").out, "alice to list what bob made")
+    wait_for(lambda: alice.run("ls", "/bobs").code == 0, "alice's rights")
     bob.stop()
     shutil.copytree(bob.path, tmp_path / "copy")
     bob.start()
-    bob.ok("mkdir", "/bobs/one")
-    wait_for(lambda: "one/" in alice.run("ls", "/bobs").out, "alice to have one history")
+    (tmp_path / "film").write_bytes(os.urandom(100_000))
+    (tmp_path / "note").write_text("written after the return")
+    for number in range(lost):
+        bob.ok("put", tmp_path / "film", f"/bobs/lost{number}", "--level", "two")
     bob.stop()
     shutil.rmtree(bob.path)
     shutil.copytree(tmp_path / "copy", bob.path)
     mark_place(bob.path / "heads")  # as an image of the disk would have brought it back
-    bob.ok("mkdir", "/bobs/other")  # without a coordinator: nobody is asked
+    for number in range(since):
+        bob.ok("put", tmp_path / "note", f"/bobs/since{number}")  # without a coordinator: nobody is asked
 
     bob.start()
-    for home in (alice, bob):
+    for home in (bob, alice)[: 1 + (since > lost)]:  # a longer branch is not asked to look at a shorter one
         wait_for(lambda home=home: "two different entries are signed" in first_line(home), f"{home.name} to say so")
         assert first_line(home).startswith("HEALTH_ERR")
         assert "/bobs@bob.media.collective" in first_line(home)
-        assert evidence(home) == 1
         assert '"event": "catalog.fork"' in (home.path / "coordinator.log").read_text()
-    assert set(alice.ok("ls", "/bobs").out.split()) == {"first/", "one/"}, "the first that came counts"
-    refused = bob.run("mkdir", "/bobs/more")
-    assert refused.code == 1
-    assert "second copy of this home" in refused.err
+    assert "start this coordinator again" in bob.run("status").out
     alice.ok("datastore", "create", "/alices")
     alice.ok("datastore", "grant", "/alices", "read", "bob@media.collective")
     alice.ok("mkdir", "/alices/goes-on")
     wait_for(lambda: "goes-on/" in bob.run("ls", "/alices").out, "everything else to go on")
+
+    bob.stop()
+    bob.start()
+    expected = {f"lost{number}" for number in range(lost)} | {f"since{number}" for number in range(since)}
+    for home in (alice, bob):
+        wait_for(lambda home=home: set(home.run("ls", "/bobs").out.split()) == expected, "one history")
+        wait_for(lambda home=home: first_line(home).startswith("HEALTH_OK"), f"{home.name} to be well")
+        assert evidence(home) == 0
+        for name, source in (("lost0", "film"), ("since0", "note")):
+            home.ok("get", f"/bobs/{name}", tmp_path / f"{home.name}-{name}")
+            assert (tmp_path / f"{home.name}-{name}").read_bytes() == (tmp_path / source).read_bytes()
+    bob.ok("put", tmp_path / "film", "/bobs/after", "--level", "two")
 
 
 def test_the_old_machine_of_a_moved_home_forks_nothing(federation: Federation, tmp_path: Path) -> None:

@@ -28,7 +28,9 @@ from collective.catalog import (
 from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.database.connection import open_for_writing
+from collective.catalog.entries.chain_rules import Fork
 from collective.catalog.feeds import contacts
+from collective.catalog.feeds.forks import positions_to_ask
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.file_counts import counted_until_ns
 from collective.catalog.recovery import return_entries
@@ -141,15 +143,16 @@ class TestFederation:
         """Everything the target may follow and lacks, in order; how many entries."""
         count = 0
         contacts.note_contact(source.writer, target.own_domain)
-        offered, have = source.reader.heads(), target.reader.heads()
+        offered, have = source.reader.heads(), target.reader.heads() | positions_to_ask(target.writer)
         if all(have.get(feed) == head for feed, head in offered.items()):
             return 0
         for feed in source.reader.in_dependency_order(source.reader.feeds_for(target.own_domain, self.clock.wall())):
-            if have.get(feed) == offered.get(feed):
+            is_known = feed == target.writer.root_feed_id or target.reader.knows_writer(feed)
+            if have.get(feed) == offered.get(feed) or not is_known:
                 continue
             for entry in source.writer.entries_beyond(feed, have.get(feed)):
                 count += target.receiver.receive(entry)
-            have = target.reader.heads()
+            have = target.reader.heads() | positions_to_ask(target.writer)
         return count
 
     def pull_from(self, source: str, target: str) -> bool:
@@ -161,7 +164,7 @@ class TestFederation:
         moved = False
         try:
             moved = self.pull(asked, asking) > 0
-        except Gap:
+        except (Gap, Fork):
             return True
         except (Conflict, NotFound):
             return False

@@ -63,6 +63,7 @@ class DataStore:
     first_late_seq: int = 0  # … except those from this entry of its feed on (catalog/late_files); 0: unknown
     is_hidden: bool = False  # adopted, or purged here; or another member is still adopting files into it
     is_orphaned: bool = False  # its owner was removed
+    epoch_number: int = 0  # of its feed here
 
     def grant_hint(self, rights: str, domain: str) -> str:
         """How a member gets rights in it."""

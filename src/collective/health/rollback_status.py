@@ -58,11 +58,11 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
         yield Finding(
             "error",
             f"two different entries are signed for one place of {_feed_in_words(writer, feed_id)}; both are kept,"
-            f" nothing more of it is {'signed' if own else 'taken'}",
-            "find the second copy of this home and stop it"
+            f" nothing more of it is {'signed' if own else 'taken'} until they are merged",
+            rollback_check.mend(writer)
             if own
-            else "its owner has two writers: a copied home, or a stolen key; tell them. Save what you stored there"
-            " last, which they may lack (the manual: Two copies of one home)",
+            else "its owner's home was copied or rolled back, or its key was stolen; tell them. `collective status`"
+            " there says how to merge (the manual: Two copies of one home)",
             "forked-history",
             _feed_in_words(writer, feed_id),
         )

@@ -90,6 +90,19 @@ def was_lost(writer: FeedWriter, store: int, number: int) -> bool:
     return row is not None and 0 < number < row[0]
 
 
+def is_leased(writer: FeedWriter, store: DataStore, lease: feed_pb2.NumberLease) -> bool:
+    """Whether a number of a returned lease is in a lease on the chain."""
+    first, stop = min(lease.first, MAX_NUMBER), min(lease.first + lease.count, MAX_NUMBER)
+    return writer.database.has(_OVERLAPPING, store.store_number, stop, first)
+
+
+def is_taken(writer: FeedWriter, store: DataStore, number: int, domain: str) -> bool:
+    """Whether a present or removed inode has a number, or a member other than the owner and `domain` may use it."""
+    tree, one = store.store_number, range(number, number + 1)
+    query = f"{_OVERLAPPING} AND domain NOT IN (?, ?)"
+    return writer.database.has(query, tree, one.stop, number, domain, store.owner) or _unused(writer, tree, one) != one
+
+
 def add_numbers(writer: FeedWriter, store_id: bytes, numbers: range) -> None:
     """Put numbers that were leased to this home in stock."""
     writer.database.execute("INSERT INTO number_stock VALUES (?, ?, ?)", store_id, numbers.start, len(numbers))

@@ -154,10 +154,15 @@ def _token(node: InodeRow) -> bytes:
 
 def numbers_of(operation: feed_pb2.TreeOperation) -> list[int]:
     """Every inode number that an operation names."""
+    return [getattr(one, field) for one, field in number_fields(operation)]
+
+
+def number_fields(operation: feed_pb2.TreeOperation) -> list[tuple[Message, str]]:
+    """Where an operation names inode numbers: (part of it, field)."""
     change = operation.WhichOneof("change")
     named = [getattr(operation, change)] if change is not None else []
     named += [one.link if one.HasField("link") else one.content for one in operation.expectations]
-    return [getattr(one, field) for one in named for field in NUMBER_FIELDS.get(type(one), ())]
+    return [(one, field) for one in named for field in NUMBER_FIELDS.get(type(one), ())]
 
 
 Knows = Callable[[feed_pb2.TreeOperation, feed_pb2.Expectation], bool]

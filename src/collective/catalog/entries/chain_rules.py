@@ -6,12 +6,12 @@
     left epoch:    a lower number, or the head's number under another id: not on this chain, nothing changes
     epoch based before the head: the entries past the base are rolled back first, then it follows
 
-An entry further ahead is a `Gap`: pull what is missing. The same (epoch id, seq) with another hash is a fork.
+An entry further ahead is a `Gap`: pull what is missing. The same seq of the head's epoch with another hash is a fork.
 """
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import NamedTuple
 
 from collective.catalog.entries.entry import ParsedEntry, parse_entry
@@ -25,6 +25,14 @@ class Gap(NotFound):
 
 class Fork(Conflict):
     """Two different entries were signed for one place."""
+
+
+class ForkState(IntEnum):
+    """The column `feeds.forked` (catalog/feeds/forks)."""
+
+    NONE = 0
+    FOUND = 1
+    OUTRANKED = 2
 
 
 class EntryAction(Enum):
@@ -73,7 +81,7 @@ class Feed(NamedTuple):
     owner: str
     head: FeedState
     opened_seq: int
-    forked: bool
+    forked: ForkState
     dropped_seq: int
     tree: int
 
@@ -91,12 +99,12 @@ def judge(
     Raises: Gap, Fork, Corrupt.
     """
     header = entry.header
-    if existing is not None:
-        if existing == entry.hash:
-            return EntryAction.KNOWN
-        raise Fork(f"two different entries {header.seq} of feed {header.feed_id.hex()[:12]} are signed")
+    if existing == entry.hash:
+        return EntryAction.KNOWN
     if header.epoch_number < head.epoch_number:
         return EntryAction.LEFT
+    if existing is not None:
+        raise Fork(f"two different entries {header.seq} of feed {header.feed_id.hex()[:12]} are signed")
     if header.epoch_number == head.epoch_number:
         if header.epoch_id != head.epoch_id:
             return EntryAction.LEFT

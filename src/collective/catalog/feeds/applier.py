@@ -117,6 +117,7 @@ class EntryApplier:
             stores.record_refusal(self.database, number, header.seq, 0, "its public part cannot be decoded")
         if body.HasField("epoch_start"):
             clamp_statements(self.database, header.feed_id, header.epoch_number, body.epoch_start.base.seq)
+            stores.note_joined(self.database)
         if isinstance(body, feed_pb2.StorePublic):
             query = "SELECT feed_id FROM members WHERE domain = ?"
             if header.seq == 1 and self.database.value(query, owner) != body.start.member_feed_id:

@@ -7,21 +7,23 @@ of a left epoch  nothing (its holder        kept, reapplied after      kept, rea
                  returns it to the owner)   the new epoch
 opens an epoch   rolled back to its base,   the same                   signing stops
 based earlier    then applied
-fork             kept as evidence; the feed is taken no further, and at its owner nothing more is signed
+fork             kept as evidence           the same                   the same, and signing stops
+
+A forked feed stays at its head until another branch has won (catalog/feeds/forks).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, Gap, judge
+from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, ForkState, Gap, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
+from collective.catalog.feeds import forks
 from collective.catalog.feeds.rollback import go_back, is_built, roll_back
 from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN, SECOND_COPY_HINT
-from collective.catalog.feeds.store_keys import open_wraps
+from collective.catalog.feeds.store_keys import open_wraps, open_wraps_in
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq
-from collective.catalog.state.stores import note_change
+from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq, operation_ids
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 
@@ -53,8 +55,8 @@ class FeedReceiver:
         """Receive an entry from another member; False when it changes nothing. `at_once` False: GoesBack is raised
         where a store's tree would be rebuilt within this change.
 
-        Raises: Gap (pull what is missing), Corrupt, Refused, NotFound (its writer is not known yet), Conflict (fork:
-        both are kept as evidence, nothing of that feed is applied any more; or an unknown entry of an own feed).
+        Raises: Gap (pull what is missing), Corrupt, Refused, NotFound (its writer is not known yet), Conflict (a new
+        fork, or an unknown entry of an own feed).
         """
         entry = parse_entry(raw)
         with self._database.lock:
@@ -63,9 +65,9 @@ class FeedReceiver:
             if existing == entry.hash or is_in_snapshot(self._reader, entry.header):
                 return False
             kind, owner = self._applier.verify(entry)
-            if feed is not None and feed.forked:
-                raise Conflict(f"feed {feed.feed_id.hex()[:12]} is forked; nothing more of it is taken")
             own = self._writer.writes(kind, owner)
+            if feed is not None and feed.forked:
+                return self._take_while_forked(feed, entry, own=own, at_once=at_once)
             try:
                 if own and not self._writer.is_unverified(entry.header.feed_id):
                     if feed is None:
@@ -79,6 +81,50 @@ class FeedReceiver:
             except Fork:
                 self._keep_fork(entry)
                 raise
+
+    def _take_while_forked(self, feed: Feed, entry: ParsedEntry, *, own: bool, at_once: bool) -> bool:
+        """Collect the branch that has won, and switch to it when it is complete. Raises: Gap while it is not."""
+        if feed.feed_id in self._writer.member_responses.stopped:
+            raise Conflict(f"feed {feed.feed_id.hex()[:12]} is forked; nothing more is signed on it", SECOND_COPY_HINT)
+        if own and feed.kind == "member":
+            open_wraps_in(self._writer, entry)
+        if forks.outranks(entry, feed, own=own):
+            if branch := forks.branch_up_to(self._reader, feed, entry):
+                self._switch(feed, branch, own=own, at_once=at_once)
+                return True
+        elif not forks.is_collecting(self._writer, feed):
+            return False
+        elif forks.follows_chain(self._reader, feed, entry) or forks.collected_parent(self._database, entry):
+            forks.keep_evidence(self._database, entry, feed.forked)
+            return False
+        if entry.header.seq <= feed.dropped_seq + 1:
+            raise Conflict(f"feed {feed.feed_id.hex()[:12]} forked before the snapshot that stands for it here")
+        forks.keep_evidence(self._database, entry, ForkState.OUTRANKED)
+        raise Gap(f"entry {entry.header.seq} is of a branch whose beginning has not come", "it is pulled")
+
+    def _switch(self, feed: Feed, branch: list[bytes], *, own: bool, at_once: bool) -> None:
+        """Replace the end of a forked feed by the entries of another branch, in one transaction."""
+        kept = parse_entry(branch[0]).header.seq - 1
+        self._check_built(feed, kept, at_once=at_once)
+        with self._database.change():
+            forks.end_fork(self._database, feed.feed_id)
+            if kept < feed.head.seq:
+                self._roll_back(feed, kept)
+            for raw in branch:
+                self._applier.apply(parse_entry(raw))
+            if own:
+                self._writer.note_recovered_head(feed.feed_id)
+            if feed.kind == "member":
+                open_wraps(self._writer)
+            elif feed.kind == "root":
+                self._check_signer()
+        self._writer.observer.info("catalog.branch_taken", feed=feed.feed_id.hex(), kept=kept, entries=len(branch))
+
+    def _check_built(self, feed: Feed, kept: int, *, at_once: bool) -> None:
+        """Raises: GoesBack, unless `at_once`, when a rollback to entry `kept` would rebuild a store's tree."""
+        makes_tree = feed.kind == "store" and feed.dropped_seq <= kept and 0 < kept < feed.head.seq
+        if makes_tree and feed.opened_seq and not at_once and not is_built(self._applier, feed, kept):
+            raise GoesBack(feed.feed_id, kept)
 
     def _is_of_another_home(self, feed: Feed, entry: ParsedEntry) -> bool:
         """Whether an entry of the root feed, which this home signs, is of an epoch that a deputy or the founder opened
@@ -117,9 +163,7 @@ class FeedReceiver:
                     self._change_branch(feed, base, entry)
                     return True
                 kept = last_kept_seq(self._reader, feed.feed_id, base)
-                makes_tree = kind == "store" and feed.dropped_seq <= kept and kept > 0 and feed.opened_seq > 0
-                if makes_tree and not at_once and not is_built(self._applier, feed, kept):
-                    raise GoesBack(feed.feed_id, kept)
+                self._check_built(feed, kept, at_once=at_once)
                 with self._database.change():
                     self._roll_back(feed, kept)
                     if kept == base.seq:
@@ -178,11 +222,11 @@ class FeedReceiver:
 
     def _take_unknown_own(self, feed: Feed, entry: ParsedEntry, existing: bytes | None) -> bool:
         """Handle a verified entry of an own verified feed that is not on the chain here."""
-        if existing is not None:
-            raise Fork(f"another process signed entry {entry.header.seq} of feed {feed.feed_id.hex()[:12]}")
         if entry.header.epoch_number < feed.head.epoch_number:
             keep_abandoned(self._database, entry)
             return False
+        if existing is not None:
+            raise Fork(f"another process signed entry {entry.header.seq} of feed {feed.feed_id.hex()[:12]}")
         self._writer.mark_unverified(feed.feed_id, FOREIGN)
         raise Conflict(
             f"{FOREIGN} (feed {feed.feed_id.hex()[:12]}, entry {entry.header.seq}); nothing more is signed on it",
@@ -203,10 +247,20 @@ class FeedReceiver:
                 raise Conflict(f"feed {entry.header.feed_id.hex()[:12]} is not written here")
             if self._is_replaced_by_a_copy(entry, kind):
                 raise Gap("a second copy of this home has continued its feeds", "the entries are returned to that one")
-            if not self._writer.is_unverified(entry.header.feed_id):
+            if is_in_snapshot(self._reader, entry.header):
+                if not all(map(self._reader.is_applied, operation_ids(self._reader, entry) or ())):
+                    keep_abandoned(self._database, entry)
+            elif not self._writer.is_unverified(entry.header.feed_id):
                 self.receive(raw)
             elif self._hash_at_position_of(entry) != entry.hash:
                 keep_abandoned(self._database, entry)
+
+    def take_evidence(self, raw: bytes) -> None:
+        """Stop signing on an own feed if a member shows an unknown entry of its present epoch. Raises: as `receive`."""
+        header = parse_entry(raw).header
+        with self._database.lock:
+            if self._writer.is_own(header.feed_id) and self._reader.head(header.feed_id).epoch_id == header.epoch_id:
+                self.receive(raw)
 
     def _is_replaced_by_a_copy(self, returned: ParsedEntry, kind: str) -> bool:
         """Whether this process has stopped signing that feed, or knows no epoch that supersedes the entry."""
@@ -221,13 +275,10 @@ class FeedReceiver:
         return entry_hash_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
 
     def _keep_fork(self, entry: ParsedEntry) -> None:
-        """Keep an entry that contradicts the chain, and the one that is here, as evidence; the feed is taken no
-        further."""
+        """Keep an entry that contradicts the chain as evidence. The feed's writer stops signing on it."""
         header = entry.header
         with self._database.change():
-            self._database.execute(
-                "INSERT OR IGNORE INTO forks VALUES (?, ?, ?)", header.feed_id, header.seq, entry.raw
-            )
-            self._database.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", header.feed_id)
-            note_change(self._database)
+            forks.keep_evidence(self._database, entry, ForkState.FOUND)
+            if self._writer.is_own(header.feed_id) and not self._writer.is_unverified(header.feed_id):
+                self._writer.mark_unverified(header.feed_id, FOREIGN)
         self._writer.observer.error("catalog.fork", feed=header.feed_id.hex(), seq=header.seq)

@@ -2,7 +2,7 @@
 
     clean --database behind a kept head, missing, rebuilt--> unverified --all answered or were excused--> new epoch
     clean --the owner moved the home--> unverified --at once--> new epoch
-    clean --an unknown entry of an own feed--> stopped --the coordinator starts again--> unverified
+    clean --an unknown entry of an own feed, or a fork--> stopped --the coordinator starts again--> unverified
 
 While a feed is unverified its entries are taken from other members and nothing is signed. The new epoch has a higher
 number than every one received, a random id, and the newest recovered entry as its base. A member that has entries
@@ -44,7 +44,7 @@ MOVED = "this home was moved"
 REPLACED = "this home was recovered on another machine first, so nothing that is stored here reaches other homes"
 SECOND_COPY_HINT = (
     "find the second copy of this home and stop it, then start this coordinator again; after a move, it is the old"
-    " machine that has to stop"
+    " machine that has to stop; after a return to a snapshot, the restart is enough"
 )
 
 
@@ -86,6 +86,9 @@ def find_unverified(writer: FeedWriter) -> None:
         was_lost = not writer.own_is_admitted() or writer.unverified_feeds().get(ALL_FEEDS) == LOST
         record_unverified(writer, ALL_FEEDS, LOST if was_lost else RECOVERED)
         forget_contacts(writer)  # the list is as old as the copy
+    elif _had_second_copy(writer):  # which may have signed on any feed, and met any member
+        record_unverified(writer, ALL_FEEDS, FOREIGN)
+        forget_contacts(writer)
     else:
         if writer.heads_kept.is_moved() and writer.own_is_admitted() and not writer.unverified_feeds():
             record_unverified(writer, ALL_FEEDS, MOVED)
@@ -93,6 +96,13 @@ def find_unverified(writer: FeedWriter) -> None:
     for feed_id in writer.heads_kept.feeds():
         if (kept := writer.heads_kept.newest(feed_id)) is not None:
             _compare(writer, feed_id, kept)
+
+
+def _had_second_copy(writer: FeedWriter) -> bool:
+    """Whether an earlier run has stopped signing; releases that had no repair only marked a fork."""
+    unverified = writer.unverified_feeds()
+    is_known = FOREIGN in unverified.values() or any(map(writer.is_own, writer.forked_feeds()))
+    return is_known and ALL_FEEDS not in unverified
 
 
 def is_only_moved(writer: FeedWriter) -> bool:
@@ -148,8 +158,8 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
 
 
 def note_returned_datastore(writer: FeedWriter, feed_id: bytes) -> None:
-    """Call when a lost DataStore definition is signed again: unless its feed is here, that is recovered too."""
-    if writer.reader.feed(feed_id) is None:
+    """Call when a lost DataStore definition is signed again: a feed that is missing or forked is recovered too."""
+    if writer.reader.feed(feed_id) is None or writer.is_forked(feed_id):
         writer.member_responses.lost.discard(feed_id)
         writer.mark_unverified(feed_id, RETURNED)
 
@@ -236,7 +246,7 @@ def rights_refusal(writer: FeedWriter) -> Misconfigured | None:
         return refusal(writer, writer.root_feed_id)
     returned = writer.database.column(
         "SELECT feed_id FROM feeds f WHERE feed_id IN (?, (SELECT feed_id FROM members WHERE domain = ?))"
-        " AND NOT forked AND EXISTS (SELECT 1 FROM abandoned a WHERE a.feed_id = f.feed_id AND NOT a.replayed)",
+        " AND EXISTS (SELECT 1 FROM abandoned a WHERE a.feed_id = f.feed_id AND NOT a.replayed)",
         writer.root_feed_id,
         writer.own_domain,
     )

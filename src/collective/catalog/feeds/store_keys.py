@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from collective.catalog.entries.entry import key_name_of, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decode, key_name_of, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
@@ -110,15 +110,24 @@ def open_wraps(writer: FeedWriter) -> int:
         writer.own_domain,
         own_key,
     )
-    opened = 0
-    for feed_id, key_name, wrapped in rows:
-        try:
-            key = unwrap_key(writer.own.wrapping_key, wrapped, feed_id=feed_id, key_name=key_name)
-            if key_name_of(key) != key_name:
-                raise Corrupt("a wrapped key is not the one it is named after")
-        except Corrupt as error:
-            writer.observer.warning("catalog.wrap_refused", feed=feed_id.hex(), reason=error.message)
-            continue
-        keep_key(writer, feed_id, key)
-        opened += 1
-    return opened
+    return sum(_open_wrap(writer, *row) for row in rows)
+
+
+def open_wraps_in(writer: FeedWriter, entry: ParsedEntry) -> None:
+    """Open this home's wraps in an entry of its member feed that is not on the chain. That branch of a fork may lose,
+    while a store's branch that needs the key wins."""
+    for wrap in (operation.key_wrap for operation in decode(feed_pb2.MemberBody, entry.public_part).operations):
+        if wrap.recipient == writer.own_domain:
+            _open_wrap(writer, wrap.feed_id, wrap.key_name, wrap.wrapped)
+
+
+def _open_wrap(writer: FeedWriter, feed_id: bytes, key_name: bytes, wrapped: bytes) -> bool:
+    try:
+        key = unwrap_key(writer.own.wrapping_key, wrapped, feed_id=feed_id, key_name=key_name)
+        if key_name_of(key) != key_name:
+            raise Corrupt("a wrapped key is not the one it is named after")
+    except Corrupt as error:
+        writer.observer.warning("catalog.wrap_refused", feed=feed_id.hex(), reason=error.message)
+        return False
+    keep_key(writer, feed_id, key)
+    return True

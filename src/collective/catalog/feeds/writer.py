@@ -189,12 +189,14 @@ class FeedWriter:
         return feed is not None and self.writes(feed.kind, feed.owner)
 
     def forked_feeds(self) -> list[bytes]:
-        """Feeds with two signed histories; the evidence is in the table `forks`."""
-        return self.database.column("SELECT feed_id FROM feeds WHERE forked = 1 ORDER BY id")
+        """Feeds with two signed histories that this home still follows; the evidence is in the table `forks`."""
+        forked = self.database.column("SELECT feed_id FROM feeds WHERE forked ORDER BY id")
+        followed = self.reader.feeds_for(self.own_domain, self.clock.wall()) if forked else ()
+        return [feed_id for feed_id in forked if feed_id in followed]
 
     def is_forked(self, feed_id: bytes) -> bool:
         feed = self.reader.feed(feed_id)
-        return feed is not None and feed.forked
+        return feed is not None and bool(feed.forked)
 
     def mark_unverified(self, feed_id: bytes, reason: str) -> None:
         """Sign nothing on an own feed until all members reported what they have of it."""
@@ -361,11 +363,6 @@ class FeedWriter:
         self.check_verified(feed_id)
         with self.database.change():
             feed = self.reader.feed(feed_id)
-            if feed is not None and feed.forked:
-                raise Misconfigured(
-                    "another process signed entries of this feed; nothing more is signed here",
-                    "find the second copy of this home and stop it",
-                )
             if previous is None:
                 previous = feed.head.position() if feed else feed_pb2.Position(epoch_number=1, epoch_id=os.urandom(16))
             clock = self.database.meta("lamport") or 0

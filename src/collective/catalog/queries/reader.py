@@ -17,7 +17,7 @@ from typing import NamedTuple, Self
 from cryptography import x509
 
 from collective.catalog.database.connection import Database
-from collective.catalog.entries.chain_rules import Feed, FeedState
+from collective.catalog.entries.chain_rules import Feed, FeedState, ForkState
 from collective.catalog.entries.entry import ParsedEntry, decode, decrypt_part, decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
@@ -179,7 +179,7 @@ class Reader:
 
     def _read_stores(self) -> list[DataStore]:
         rows = self.database.rows(
-            "SELECT d.feed_id, d.owner, d.definition,"
+            "SELECT d.feed_id, d.owner, d.definition, coalesce(f.epoch_number, 0),"
             " (SELECT i.store FROM inodes i WHERE i.store = f.tree AND i.number = 1 AND f.opened_seq >= f.dropped_seq)"
             " FROM datastores d JOIN datastore_claims c ON c.feed_id = d.feed_id"
             " LEFT JOIN feeds f ON f.feed_id = d.feed_id ORDER BY c.since, d.feed_id"
@@ -187,7 +187,7 @@ class Reader:
         stores: list[DataStore] = []
         prefixes: set[int] = set()
         removed = self.removed_members()
-        for feed_id, owner, definition_bytes, number in rows:
+        for feed_id, owner, definition_bytes, epoch_number, number in rows:
             definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
             stores.append(
                 DataStore(
@@ -207,6 +207,7 @@ class Reader:
                     adopted_whole=definition.adopted_whole,
                     first_late_seq=definition.first_late_seq,
                     is_orphaned=owner in removed,
+                    epoch_number=epoch_number,
                 )
             )
             prefixes.add(stores[-1].inode_prefix)
@@ -423,12 +424,17 @@ class Reader:
             return None
         number, kind, owner, epoch, epoch_id, seq, hash_, lamport, opened, forked, dropped, tree = row
         head = FeedState(epoch, epoch_id, seq, hash_, lamport)
-        return Feed(number, feed_id, kind, owner, head, opened, bool(forked), dropped, tree)
+        return Feed(number, feed_id, kind, owner, head, opened, ForkState(forked), dropped, tree)
 
     def head(self, feed_id: bytes) -> FeedState:
         """The head of a feed; at seq 0 when nothing of it is here."""
         feed = self.feed(feed_id)
         return feed.head if feed is not None else FeedState()
+
+    def knows_writer(self, feed_id: bytes) -> bool:
+        """Whether an admission or a DataStore definition here names a feed."""
+        query = "SELECT 1 FROM members WHERE feed_id = ?1 UNION ALL SELECT 1 FROM datastores WHERE feed_id = ?1"
+        return self.database.has(query, feed_id)
 
     def entry_hash(self, feed_id: bytes, seq: int) -> bytes | None:
         """The hash of an entry on the chain here; None when it has not come, or a snapshot stands for it."""

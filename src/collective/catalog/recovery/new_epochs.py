@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from collective.catalog.feeds.contacts import begin_contacts
+from collective.catalog.feeds.forks import end_fork
 from collective.catalog.feeds.rollback_check import (
     ALL_FEEDS,
     awaited,
@@ -37,7 +38,7 @@ def open_epochs(writer: FeedWriter) -> bool:
         # the definition of a DataStore that was given up may have come back with the member feed
         unverified = [feed for feed in own if writer.is_unverified(feed) or writer.reader.feed(feed) is None]
         stopped = writer.member_responses.stopped
-        opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
+        opening = [feed for feed in unverified if feed not in stopped]
         writer.database.execute_many(
             "DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)]
         )
@@ -70,7 +71,7 @@ def _open_after_move(writer: FeedWriter) -> bool:
         writer.database.execute("DELETE FROM doubts")
         for feed_id in _own_feed_ids(writer):
             is_whole = writer.reader.feed(feed_id) is not None and not _lacks_tree(writer, feed_id)
-            if feed_id != spared and is_whole and not writer.is_forked(feed_id):
+            if feed_id != spared and is_whole:
                 open_epoch(writer, feed_id)
     return True
 
@@ -94,6 +95,7 @@ def open_epoch(writer: FeedWriter, feed_id: bytes) -> None:
     kept = newest_kept_head(writer, feed_id)
     left = writer.database.value("SELECT max(epoch_number) FROM abandoned WHERE feed_id = ?", feed_id) or 0
     number = max(1, head.epoch_number, kept.epoch_number if kept else 0, left) + 1
+    end_fork(writer.database, feed_id)
     writer.append_opening(
         feed_id,
         feed_pb2.Position(epoch_number=number, epoch_id=os.urandom(16), seq=head.seq, hash=head.hash),

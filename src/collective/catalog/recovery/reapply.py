@@ -19,13 +19,14 @@ from typing import Any, TypeVar
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
+from collective.catalog.commit.inode_numbers import is_leased
 from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entry
 from collective.catalog.feeds.rollback_check import note_returned_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
+from collective.catalog.recovery.renumbering import branch_of, renumber
 from collective.catalog.recovery.returned_datastores import without_losses
-from collective.catalog.tree.operations import MAX_NUMBER
 from collective.wire import feed_pb2, submit_pb2
 
 ENTRIES_PER_ROUND = 64  # a round is one change: the writer thread is free in between
@@ -43,7 +44,7 @@ def replay(writer: FeedWriter, now: float) -> bool:
     )
     done = 0
     for feed_id, kind in feeds:
-        if writer.is_unverified(feed_id) or writer.is_forked(feed_id):
+        if writer.is_unverified(feed_id):
             continue
         for epoch, seq, hash_, raw in writer.database.rows(
             "SELECT epoch_number, seq, hash, entry FROM abandoned WHERE feed_id = ? AND replayed = 0"
@@ -52,11 +53,12 @@ def replay(writer: FeedWriter, now: float) -> bool:
             ENTRIES_PER_ROUND - done,
         ):
             with writer.database.change():
-                if not _replay_entry(writer, kind, parse_entry(raw), now):
+                entry = parse_entry(raw)
+                if not _replay_entry(writer, kind, entry, now):
                     break  # its key is on the way; what comes after it waits too
-                values = feed_id, epoch, seq, hash_
+                values = branch_of(writer, entry, kind), feed_id, epoch, seq, hash_
                 writer.database.execute(
-                    "UPDATE abandoned SET replayed = 1 WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
+                    "UPDATE abandoned SET replayed = ? WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
                     *values,
                 )
             done += 1
@@ -89,7 +91,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     operations = [
         op for op in encrypted.operations if not op.HasField("forget") and not writer.reader.is_applied(op.id)
     ]
-    leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
+    leases = [lease for lease in encrypted.leases if not is_leased(writer, store, lease)]
     known = partial(writer.reader.has_version, store.feed_id)
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
     placements = [p for p in public.placements if p.version_id in layouts]
@@ -98,6 +100,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     if leases or layouts:
         lacking = feed_pb2.StorePublic(layouts=layouts.values(), placements=placements)
         writer.append_store(store.feed_id, lacking, leases=leases)
+    renumber(writer, store, branch_of(writer, entry, "store"), encrypted.operations)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
         changes = [submit_pb2.StagedOperation(operation=operation) for operation in group]
         outcomes, _ = _ReplayBatch(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(changes)
@@ -138,11 +141,6 @@ def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.Tr
     writer.observer.warning(
         "catalog.replay_refused", store=store.feed_id.hex(), writer=operation.id.writer, change=kind, reason=reason
     )
-
-
-def _is_leased(writer: FeedWriter, store: DataStore, lease: feed_pb2.NumberLease) -> bool:
-    query = "SELECT 1 FROM number_leases WHERE store = ? AND first = ?"
-    return writer.database.has(query, store.store_number, min(lease.first, MAX_NUMBER))
 
 
 Operation = TypeVar("Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
@@ -211,7 +209,7 @@ def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation)
 
 
 def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Subject, list[tuple[Settings, Settings]]]:
-    """The subjects of the operations signed since `entry`'s epoch was superseded, except operations reapplied from
+    """The subjects of the operations on the chain since `entry`'s branch left it, except operations reapplied from
     earlier entries.
 
     For a DataStore the value lists its settings before and after each such operation. The list is empty if one of them
@@ -221,14 +219,17 @@ def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Su
     query = "SELECT entry, (epoch_number, seq) <= (?2, ?3) FROM abandoned WHERE feed_id = ?1 ORDER BY 2"
     rows = writer.database.rows(query, *place, entry.header.seq)
     is_earlier = {one.id.random: earlier for raw, earlier in rows for one in _operations(kind, raw)}
+    returned, first = {one.hash: one.header for one in (parse_entry(raw) for raw, _ in rows)}, entry.header
+    while first.previous_hash in returned:
+        first = returned[first.previous_hash]
     query = (
-        "SELECT e.entry, e.seq >= (SELECT min(p.first_seq) FROM epochs p WHERE p.feed = f.id AND p.number > ?2)"
+        "SELECT e.entry, e.seq >= min(?3, (SELECT min(first_seq) FROM epochs WHERE feed = f.id AND number > ?2))"
         " FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?1 ORDER BY e.seq"
     )
     settings: dict[Subject, Settings] = {}
     decided: dict[Subject, list[tuple[Settings, Settings]]] = {}
     replaced = set()
-    with writer.database.each(query, *place) as chain:
+    with writer.database.each(query, *place, first.seq) as chain:
         for operation, is_since in ((one, since) for raw, since in chain for one in _operations(kind, raw)):
             if (subject := _subject(operation)) is None:
                 continue

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from collective.catalog.entries.chain_rules import ForkState
+from collective.catalog.feeds.forks import evidence_for_writer
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.sizes import MIB, by_size
 
@@ -45,6 +47,16 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
         hashes, entries = zip(*batch, strict=True)
         found.append(SupersededEntries(owner, feed_id, epoch, hashes, entries))
     return found
+
+
+def fork_reports(writer: FeedWriter) -> list[tuple[str, bytes, list[bytes]]]:
+    """(writer, feed id, evidence) of other members' feeds that are forked here, and have no later epoch yet."""
+    reader, reports = writer.reader, []
+    for feed in filter(None, map(reader.feed, writer.forked_feeds())):
+        owner = reader.root_state().signer if feed.kind == "root" else feed.owner
+        if feed.forked is ForkState.FOUND and owner in reader.active_members().keys() - {writer.own_domain}:
+            reports.append((owner, feed.feed_id, evidence_for_writer(reader, feed)))
+    return reports
 
 
 def superseded_state(writer: FeedWriter) -> object:

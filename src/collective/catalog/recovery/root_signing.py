@@ -87,7 +87,7 @@ def settle_rivals(writer: FeedWriter) -> bool:
     """Open the next epoch of the root feed when another home opened one with this number and its domain sorts after
     this one; whether it did."""
     feed = writer.reader.feed(writer.root_feed_id)
-    if feed is None or not writer.writes("root", "") or writer.is_unverified(feed.feed_id) or feed.forked:
+    if feed is None or not writer.writes("root", "") or writer.is_unverified(feed.feed_id):
         return False
     rivals = writer.database.rows(
         "SELECT entry FROM abandoned WHERE feed_id = ? AND epoch_number = ? AND epoch_id <> ? ORDER BY seq",

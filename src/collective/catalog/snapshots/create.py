@@ -29,7 +29,7 @@ def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
     """Own stores whose tree is all here, and that have a lost snapshot, or whose newest lies `every` entries back."""
     rows = writer.database.rows(
         "SELECT f.feed_id, f.seq FROM feeds f JOIN members m ON m.domain = f.owner AND NOT m.removed"
-        " WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq AND NOT f.forked",
+        " WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq",
         writer.own_domain,
     )
     due = (feed for feed, seq in rows if _is_due(kept_snapshots(writer.reader, feed), seq, every))

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import FeedState
+from collective.catalog.entries.chain_rules import Feed, FeedState
+from collective.catalog.entries.entry import parse_entry
+from collective.catalog.feeds.forks import end_fork, is_collecting
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
-from collective.catalog.state.epochs import epochs_of, keep_abandoned
+from collective.catalog.state.epochs import epochs_of, keep_abandoned, operation_ids
 from collective.catalog.state.snapshot_blocks import load_public, stored_head
 from collective.catalog.state.stores import add_feed, advance_lamport_clock, note_change, set_head, stored_entries
 from collective.core.errors import Conflict, Corrupt
@@ -15,9 +17,12 @@ from collective.wire import feed_pb2
 
 
 def can_start_from(writer: FeedWriter, store_id: bytes, base: feed_pb2.Position) -> bool:
-    """Whether the feed here ends before a snapshot's base; a longer chain of an older epoch does too."""
-    feed = writer.reader.feed(store_id)
-    return feed is None or (feed.dropped_seq < base.seq and not writer.reader.has_reached(store_id, base))
+    """Whether the feed here ends before a snapshot's base; a longer chain of an older epoch does too. A branch of a
+    fork yields to a snapshot, since the entries of the other branch are gone."""
+    if (feed := writer.reader.feed(store_id)) is None:
+        return True
+    is_behind = is_collecting(writer, feed) or not writer.reader.has_reached(store_id, base)
+    return feed.dropped_seq < base.seq and is_behind
 
 
 def start_from(
@@ -57,9 +62,27 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
     for entry in stored_entries(database, number):
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
             keep_abandoned(database, entry)
+    if feed is not None and (feed.forked or opened_seq or owner == writer.own_domain):
+        _keep_other_branch(writer, feed)
+    end_fork(database, store_id)
     database.execute("DELETE FROM entries WHERE feed = ?", number)
     advance_lamport_clock(database, head.base_lamport)
     note_change(database)
+
+
+def _keep_other_branch(writer: FeedWriter, feed: Feed) -> None:
+    """Keep the last entries as abandoned if the snapshot lacks their operations, or may: it has no hashes that would
+    show a fork. An operation of another member says little, since both branches can have it."""
+    first = None
+    with writer.database.each("SELECT entry FROM entries WHERE feed = ? ORDER BY seq DESC", feed.id) as rows:
+        for entry in (parse_entry(raw) for (raw,) in rows):
+            ids = operation_ids(writer.reader, entry)
+            if ids is None or not all(map(writer.reader.is_applied, ids)):
+                first = entry.header.seq
+            elif any(one.writer == feed.owner for one in ids):
+                break
+    for entry in stored_entries(writer.database, feed.id, first - 1) if first else ():
+        keep_abandoned(writer.database, entry)
 
 
 def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:

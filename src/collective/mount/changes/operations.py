@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from collective.catalog.models import Node
+from collective.catalog.models import DataStore, Node
 from collective.core.errors import Unreachable
 from collective.core.timestamps import storable_ns
 from collective.mount.changes.leases import Leases
@@ -64,22 +64,24 @@ BLOCK_COUNT = 1024  # a second of creating at full speed; what is left of a bloc
 
 
 class InodeNumbers:
-    """A stock for each DataStore, leased from the coordinator in blocks."""
+    """A stock for each DataStore, leased from the coordinator in blocks. A block ends with its feed's epoch, since a
+    second copy of this home may have used it."""
 
     def __init__(self, committer: Committer, leases: Leases) -> None:
         self._committer = committer
         self._leases = leases
-        self._blocks: dict[bytes, range] = {}
+        self._blocks: dict[tuple[bytes, int], range] = {}
         self._locks: dict[bytes, asyncio.Lock] = {}
 
-    async def take(self, store_id: bytes) -> int:
+    async def take(self, store: DataStore) -> int:
         """A number that is not in use. Waits only when the block is used up. Raises: Unreachable, Refused."""
-        block = self._blocks.get(store_id)
+        key = store.feed_id, store.epoch_number
+        block = self._blocks.get(key)
         if not block:
-            lease = partial(self._committer.lease_numbers, store_id, BLOCK_COUNT)
-            async with self._locks.setdefault(store_id, asyncio.Lock()):
-                block = self._blocks.get(store_id) or await self._leases.retry_unreachable(lease, may_be_elsewhere=True)
+            lease = partial(self._committer.lease_numbers, store.feed_id, BLOCK_COUNT)
+            async with self._locks.setdefault(store.feed_id, asyncio.Lock()):
+                block = self._blocks.get(key) or await self._leases.retry_unreachable(lease, may_be_elsewhere=True)
             if not block:
                 raise Unreachable("no inode numbers are to be had for this DataStore now")
-        self._blocks[store_id] = block[1:]
+        self._blocks[key] = block[1:]
         return block[0]

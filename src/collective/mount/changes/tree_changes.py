@@ -87,7 +87,7 @@ class TreeChanges:
         parent_ino = await self._places.for_new(parent_ino, name)
         parent = self._directory(parent_ino)
         store = self._view.writable_store(parent, of_names=True)
-        number = await self._numbers.take(store.feed_id)
+        number = await self._numbers.take(store)
         key = (store.feed_id, parent.number)
         made = inherited(new, parent)
 

@@ -2,16 +2,18 @@
 
 A home with unverified feeds asks every member for all that it may follow (`Follow` with `all_feeds`); a member that has
 sent everything has answered. Superseded entries are returned by `HandBack`: a home that rolled entries back sends them
-to their writer, again at every epoch that opens later, until its own database no longer has them.
+to their writer, again at every epoch that opens later, until its own database no longer has them. The same call shows
+the writer a fork.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from dataclasses import dataclass, field
 
-from collective.catalog import Catalog, SupersededEntries
+from collective.catalog import Catalog, Gap, SupersededEntries
 from collective.catalog.feeds import rollback_check
 from collective.catalog.recovery import return_entries
 from collective.catalog.recovery.late_answers import note_late_answer, unanswered
@@ -26,6 +28,7 @@ from collective.wire import control_pb2
 CALL_TIMEOUT_SECONDS = 15.0
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
 PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or still in recovery mode
+EVIDENCE_SECONDS = 30.0  # between two reports of a fork: another copy of its writer's home may answer next
 CONFIRM_SECONDS = 60.0  # members are asked so long whether they follow new epochs: those of 0.1.0 never confirm it
 
 
@@ -90,13 +93,17 @@ class RollbackRecovery:
 
     async def hand_back(self, caller: Caller, request: control_pb2.HandBackRequest) -> control_pb2.HandBackReply:
         """Keep entries of own feeds that came back; every one is verified as ours. Durable when it answers."""
-        if len(request.entries) > MAX_BATCH_ENTRIES:
-            raise Refused(f"{len(request.entries)} entries in one call", f"hand back up to {MAX_BATCH_ENTRIES}")
+        if (count := len(request.entries) + len(request.evidence)) > MAX_BATCH_ENTRIES:
+            raise Refused(f"{count} entries in one call", f"hand back up to {MAX_BATCH_ENTRIES}")
 
         def keep() -> None:
+            receiver = self.catalog.receiver
+            for entry in request.evidence:
+                with suppress(Conflict, Gap):
+                    receiver.take_evidence(entry)
             for entry in request.entries:
                 try:
-                    self.catalog.receiver.take_returned(entry)
+                    receiver.take_returned(entry)
                 except Conflict as error:  # two histories of ours: kept as evidence; the rest is taken all the same
                     self.catalog.observer.warning("waking.conflict", feed=request.feed_id.hex(), reason=error.message)
 
@@ -112,10 +119,17 @@ class SupersededSender:
     catalog: Catalog
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # owner -> monotonic seconds
+    _evidence_due: float = 0.0
     _all_returned: object = None  # the state at which nothing was left to send
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. A call that fails is made again later."""
+        if now >= self._evidence_due and (reports := return_entries.fork_reports(self.catalog.writer)):
+            self._evidence_due = now + EVIDENCE_SECONDS
+            for owner, feed_id, evidence in reports:
+                with suppress(CollectiveError):
+                    request = control_pb2.HandBackRequest(feed_id=feed_id, evidence=evidence)
+                    await self.coordinators.call(owner, HAND_BACK, request, CALL_TIMEOUT_SECONDS)
         if (state := return_entries.superseded_state(self.catalog.writer)) == self._all_returned:
             return
         if not (batches := return_entries.superseded_entries(self.catalog.writer)):

@@ -14,10 +14,13 @@ import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
+from collective.catalog.entries.chain_rules import FeedState, Fork
 from collective.catalog.entries.entry import MAX_ENTRY_BYTES, parse_entry, parse_store_public
 from collective.catalog.feeds import contacts, rollback_check
+from collective.catalog.feeds.forks import positions_to_ask
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
 from collective.core.errors import CollectiveError, Conflict, Unreachable
@@ -60,6 +63,8 @@ class EntryServer:
             feeds = feeds[feeds.index(after.feed_id) + (not after.HasField("head")) :]
         for feed_id in feeds:
             theirs = after.head if feed_id == after.feed_id else their_heads.get(feed_id)
+            if request.all_feeds and feed_id != after.feed_id:
+                theirs = _at_most(reader.head(feed_id), theirs)
             while self._may_follow(member_domain, feed_id, is_named=feed_id in their_heads):
                 head = reader.head(feed_id).position()
                 # in a thread: what is read from the disk may take a while
@@ -97,6 +102,13 @@ class EntryServer:
             return True  # also without a definition here: the request may overtake the one that is signed again
         store = reader.find_store(feed_id)
         return store is not None and reader.may_follow(member_domain, store, self._catalog.clock.wall())
+
+
+def _at_most(head: FeedState, theirs: feed_pb2.Position | None) -> feed_pb2.Position | None:
+    """A recovering home that is ahead in the same epoch gets the last entry here, which may show it a fork."""
+    if theirs is None or theirs.epoch_id != head.epoch_id or theirs.seq <= head.seq:
+        return theirs
+    return head._replace(hash=b"").position()
 
 
 @dataclass(frozen=True)
@@ -165,13 +177,15 @@ class EntryTaker:
     async def pull(self, domain: str, feeds: Iterable[bytes] | None = None) -> PullResult:
         """Ask for what these feeds, or all there are, have past our heads. Raises: Unreachable, Refused.
 
-        Of a forked feed nothing more is taken, so it is not asked for. A pull that runs out of time doubles the
-        timeout of the next ones: they would else break off at the same message for as long as the line is congested.
+        Of a forked feed only a branch that wins is asked for. A pull that runs out of time doubles the timeout of the
+        next ones: they would else break off at the same message for as long as the line is congested.
         """
-        here = self.catalog.reader.heads()
+        writer = self.catalog.writer
+        forked = await self.catalog.write(partial(positions_to_ask, writer)) if writer.forked_feeds() else {}
+        here = self.catalog.reader.heads() | forked
         nothing = feed_pb2.Position()
         if feeds is None:
-            theirs = self.catalog.reader.feeds_for(domain, self.catalog.writer.clock.wall())  # it need not know others
+            theirs = self.catalog.reader.feeds_for(domain, writer.clock.wall())  # it need not know others
             wanted = [(feed, here[feed]) for feed in here.keys() & theirs]
             # we send a former follower no head, so it would offer its snapshot without end
             bases = self._bases.get(domain, {})
@@ -179,12 +193,12 @@ class EntryTaker:
             lacking = {store.feed_id for store in self.catalog.reader.own_datastores()} - here.keys()
             wanted += [(feed, nothing) for feed in sorted(lacking)]
         else:
-            wanted = [(feed, here.get(feed, nothing)) for feed in feeds if not self.catalog.writer.is_forked(feed)]
+            wanted = [(feed, here.get(feed, nothing)) for feed in feeds]
             if not wanted:
                 return PullResult(progress=False, complete=True)
         heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in wanted]
         request = control_pb2.FollowRequest(
-            heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
+            heads=heads, entries_only=bool(forked) or domain in self._entries_only, all_feeds=feeds is None
         )
         now = asyncio.get_running_loop().time
         began = now()
@@ -235,7 +249,9 @@ class EntryTaker:
                 overdue_seconds += now() - asked_at
                 returned = returned or message.keeps_nothing
                 try:
-                    if message.snapshot_entry:
+                    if request.all_feeds and complete and self._is_of_another_branch(message.feed_id):
+                        left.add(message.feed_id)
+                    elif message.snapshot_entry:
                         started = await self._start_from(domain, message)
                         progress = started or progress
                         is_last_resort = request.all_feeds and request.entries_only
@@ -250,8 +266,9 @@ class EntryTaker:
                             left.add(message.feed_id)  # a busy feed has a new entry for each question
                         earned_seconds = sum(map(len, message.entries)) / LEAST_BYTES_PER_SECOND
                         overdue_seconds = max(0.0, overdue_seconds - earned_seconds)
-                except Conflict:
-                    left.add(message.feed_id)  # a fork, or a foreign entry of our own: that feed is taken no further
+                except Conflict as error:
+                    left.add(message.feed_id)  # a fork, or a foreign entry of our own
+                    complete = complete and not isinstance(error, Fork)  # the next pull shows which branch wins
                 except CollectiveError:
                     left.add(message.feed_id)  # reported by `take`; the other feeds may be fine
                     complete = False
@@ -292,6 +309,11 @@ class EntryTaker:
             except TimeoutError:
                 raise Unreachable(f"{domain} has sent nothing for {timeout_seconds:.0f} s") from None
 
+    def _is_of_another_branch(self, feed_id: bytes) -> bool:
+        """Whether a feed is still unknown after all that the peer has of the feeds before it. A branch that has lost a
+        fork defines it, and is returned only after the recovery."""
+        return feed_id != self.catalog.writer.root_feed_id and not self.catalog.reader.knows_writer(feed_id)
+
     def _is_awaited(self, feed_id: bytes) -> bool:
         """Whether a recovery waits for a feed's snapshot. An owner named with `--without` may have the only copy."""
         store = self.catalog.reader.find_store(feed_id)
@@ -300,8 +322,9 @@ class EntryTaker:
 
     def _has_last(self, message: control_pb2.FollowReply) -> bool:
         """Whether a message's last entry is on this home's chain. An entry of a superseded epoch is skipped and is not,
-        so what follows it may be new."""
-        return self.catalog.reader.has_entry(message.feed_id, position_in(message.entries[-1]))
+        so what follows it may be new. So may what follows a known entry of a forked feed."""
+        feed_id, last = message.feed_id, position_in(message.entries[-1])
+        return self.catalog.reader.has_entry(feed_id, last) and not self.catalog.writer.is_forked(feed_id)
 
     async def _start_from(self, domain: str, message: control_pb2.FollowReply) -> bool:
         """Start a feed from a snapshot; a peer through whom it cannot be had is asked for entries the next time."""
