@@ -18,6 +18,7 @@ from collective.catalog.feeds import rollback_check
 from collective.catalog.recovery import return_entries
 from collective.catalog.recovery.late_answers import note_late_answer, unanswered
 from collective.catalog.recovery.return_entries import MAX_BATCH_ENTRIES
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict, Refused
 from collective.net.calls import HAND_BACK
 from collective.net.methods import Caller
@@ -28,7 +29,7 @@ from collective.wire import control_pb2
 CALL_TIMEOUT_SECONDS = 15.0
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
 PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or still in recovery mode
-EVIDENCE_SECONDS = 30.0  # between two reports of a fork: another copy of its writer's home may answer next
+EVIDENCE_SECONDS = 120.0  # at most between two reports of a fork: another copy of its writer's home may answer next
 CONFIRM_SECONDS = 60.0  # members are asked so long whether they follow new epochs: those of 0.1.0 never confirm it
 
 
@@ -119,14 +120,14 @@ class SupersededSender:
     catalog: Catalog
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # owner -> monotonic seconds
-    _evidence_due: float = 0.0
+    _evidence_pause: Backoff = field(default_factory=lambda: Backoff(PAUSE_SECONDS, EVIDENCE_SECONDS))
     _all_returned: object = None  # the state at which nothing was left to send
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. A call that fails is made again later."""
-        if now >= self._evidence_due and (reports := return_entries.fork_reports(self.catalog.writer)):
-            self._evidence_due = now + EVIDENCE_SECONDS
-            for owner, feed_id, evidence in reports:
+        if self._evidence_pause.is_over(now, self.catalog.writer.forked_feeds()):
+            self._evidence_pause.begin(now)
+            for owner, feed_id, evidence in return_entries.fork_reports(self.catalog.writer):
                 with suppress(CollectiveError):
                     request = control_pb2.HandBackRequest(feed_id=feed_id, evidence=evidence)
                     await self.coordinators.call(owner, HAND_BACK, request, CALL_TIMEOUT_SECONDS)
