@@ -10,11 +10,14 @@ import pytest
 from support.catalogs import FEDERATION, TestFederation, commit_path, operation_id, put, rebuild, state_of, tree_of
 from support.seeds import seeds
 
-from collective.catalog import Catalog, datastores, maintenance
-from collective.catalog.commit import inode_numbers
+from collective.catalog import Catalog, datastores, maintenance, rights
+from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.entries.head_files import mark_place
+from collective.catalog.feeds.forks import queue_awaits_replay
 from collective.catalog.recovery.return_entries import fork_reports
+from collective.catalog.recovery.returned_rights import rights_returned_at
 from collective.core.errors import CollectiveError, Conflict
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -28,7 +31,8 @@ def homes(federation: TestFederation) -> TestFederation:
         federation.add(name)
     alice = federation.catalogs["alice"]
     datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
-    datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.WRITE], "*@*.collective")
+    for name in FRIENDS:
+        datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.WRITE], f"{name}@{FEDERATION}")
     put(alice, b"/media/before")
     federation.exchange("alice", *FRIENDS)
     clone(federation, "twin")
@@ -53,17 +57,20 @@ def files(catalog: Catalog) -> dict[bytes, int]:
 def report_forks(homes: TestFederation, owner: str) -> None:
     for friend in FRIENDS:
         for _, _, evidence in fork_reports(homes.catalogs[friend].writer):
-            for entry in evidence:
-                with suppress(Conflict):
-                    homes.catalogs[owner].receiver.take_evidence(entry)
+            homes.catalogs[owner].receiver.take_evidence(evidence)
 
 
-def repair(homes: TestFederation, owner: str = "alice") -> Catalog:
+def restart_after_report(homes: TestFederation, owner: str = "alice") -> Catalog:
     """What the manual says: the other copy is off, and this one is restarted once it has reported the fault."""
     homes.exchange(owner, *FRIENDS)
     report_forks(homes, owner)
     homes.restart(owner)
     homes.exchange(owner, *FRIENDS)
+    return homes.catalogs[owner]
+
+
+def repair(homes: TestFederation, owner: str = "alice") -> Catalog:
+    restart_after_report(homes, owner)
     assert_merged(homes, owner)
     return homes.catalogs[owner]
 
@@ -146,9 +153,11 @@ def test_the_owner_learns_of_a_fork_that_only_a_friend_saw(homes: TestFederation
         bob.receiver.receive(twin.writer.entries_after(store, seq)[0])
     homes.exchange("alice", *FRIENDS)
     assert not alice.writer.member_responses.rival
-    assert files(repair(homes)) == {b"before": 7} | mine
-    with suppress(Conflict):
-        homes.catalogs["alice"].receiver.take_evidence(twin.writer.entries_after(store, seq)[0])
+    ((_, _, evidence),) = fork_reports(bob.writer)
+    alice.receiver.take_evidence(alice.writer.entries_after(store, seq, max_entries=2))
+    assert not alice.writer.member_responses.rival, "entries of one chain prove nothing"
+    assert files(repair(homes)) == {b"before": 7, b"other": 7} | mine
+    homes.catalogs["alice"].receiver.take_evidence(evidence)
     assert not bob.receiver.receive(twin.writer.entries_after(store, seq)[0])
     assert_merged(homes)
 
@@ -209,9 +218,109 @@ def test_a_fork_that_an_earlier_release_found_is_repaired(homes: TestFederation)
     assert files(repair(homes)) == {b"before": 7} | made
 
 
+def test_own_queued_changes_follow_their_folder(homes: TestFederation) -> None:
+    alice = homes.catalogs["alice"]
+    store = alice.reader.datastores()[0].feed_id
+    theirs = put_many(homes.catalogs["twin"], b"theirs/", 9)
+    homes.exchange("twin", *FRIENDS)
+    put(alice, b"/media/mine/first")
+    (number,) = inode_numbers.take_some(alice.writer, store, 1)
+    folder = alice.reader.tree.find(b"/media/mine").number
+    create = feed_pb2.Create(parent=folder, name=b"queued", inode=number, mode=0o100644)
+    operation = feed_pb2.TreeOperation(id=operation_id(alice.own_domain), create=create)
+    outbox.enqueue(alice.writer, store, [submit_pb2.StagedOperation(operation=operation)], now=0)
+    homes.exchange("alice", *FRIENDS)
+    alice = homes.restart("alice")
+    while homes.pull_from("bob", "alice"):
+        continue
+    assert queue_awaits_replay(alice.database, store)
+    homes.exchange("alice", *FRIENDS)
+    assert not queue_awaits_replay(alice.database, store)
+    queued = [row.change for row in outbox.queued_batch(alice.writer, store)]
+    commit_operations(alice.writer, store, queued, actor_domain=alice.own_domain, now=0, compare_and_set=False)
+    assert files(homes.catalogs["alice"]) == theirs | {b"before": 7, b"mine/first": 7, b"mine/queued": 0}
+    assert not outbox.has_work(alice.writer, store, refused=True)
+
+
+def test_a_branch_that_the_owner_has_collected_needs_its_follower_no_more(homes: TestFederation) -> None:
+    put(homes.catalogs["twin"], b"/media/theirs")
+    homes.exchange("twin", "bob")
+    put_many(homes.catalogs["alice"], b"mine", 3)
+    homes.exchange("alice", *FRIENDS)
+    report_forks(homes, "alice")
+    homes.restart("bob", {})
+    assert b"theirs" in files(restart_after_report(homes))
+
+
+def test_two_losing_branches_with_a_common_beginning_stay_apart(homes: TestFederation) -> None:
+    put(homes.catalogs["alice"], b"/media/common")
+    clone(homes, "third")
+    made = {b"before": 7, b"common": 7} | put_many(homes.catalogs["twin"], b"twin", 12)
+    for copy, friend in (("alice", "bob"), ("third", "carol")):
+        made |= put_many(homes.catalogs[copy], b"%s/%s" % (copy.encode(), copy.encode()), 2)
+        homes.exchange(copy, friend)
+    homes.exchange("twin", *FRIENDS)
+    report_forks(homes, "twin")
+    twin = homes.restart("twin")
+    for friend in FRIENDS * 12:
+        homes.pull_from(friend, "twin")
+    maintenance.maintain(twin.writer, homes.clock.wall())
+    for friend in FRIENDS * 12:  # both are returned before either is signed again
+        homes.pull_from("twin", friend)
+    homes.exchange("twin", *FRIENDS)
+    assert files(twin) == made
+
+
+def lengthen_member_feed(catalog: Catalog, count: int) -> None:
+    for _ in range(count):
+        catalog.writer.publish(catalog.reader.own_member_record())
+
+
+def revoke(catalog: Catalog, name: str, *taken: int) -> None:
+    rights.revoke(catalog.writer, b"/media", list(taken), f"{name}@{FEDERATION}", now=catalog.clock.wall())
+    maintenance.maintain(catalog.writer, catalog.clock.wall())
+
+
+@pytest.mark.parametrize(("revoking", "other"), [("alice", "twin"), ("twin", "alice")])
+@pytest.mark.parametrize("revokes_too", [False, True])
+def test_a_reader_revoked_in_the_losing_branch_reads_nothing_new(homes, revoking, other, revokes_too) -> None:
+    if revokes_too:
+        revoke(homes.catalogs[other], "bob")
+    lengthen_member_feed(homes.catalogs[other], 80)
+    put_many(homes.catalogs[other], b"open", 3)
+    lengthen_member_feed(homes.catalogs[revoking], 70)  # more than one round of signing again
+    revoke(homes.catalogs[revoking], "carol")
+    put(homes.catalogs[revoking], b"/media/secret")
+    homes.exchange("twin", *FRIENDS)
+    alice, carol = restart_after_report(homes), homes.catalogs["carol"]
+    assert b"secret" in files(alice)
+    for raw in alice.database.column("SELECT entry FROM entries UNION SELECT entry FROM abandoned"):
+        assert "secret" not in str(carol.reader.decrypted(parse_entry(raw)))
+
+
+def test_the_owner_is_asked_to_review_a_grant_that_both_branches_changed(homes: TestFederation) -> None:
+    revoke(homes.catalogs["twin"], "carol", feed_pb2.WRITE)
+    homes.exchange("twin", *FRIENDS)
+    revoke(homes.catalogs["alice"], "carol")
+    assert rights_returned_at(restart_after_report(homes).reader)
+
+
+def test_a_member_that_the_losing_branch_removed_is_not_awaited(homes: TestFederation) -> None:
+    homes.catalogs = {"twin": homes.catalogs["twin"]} | homes.catalogs
+    for name in ("dave", "erin"):
+        homes.add(name, sync=False)
+    present = ["bob", "dave", "erin"]
+    homes.exchange("twin", *present)
+    homes.catalogs["alice"].writer.publish_root(feed_pb2.RemoveMember(member_domain=f"carol.{FEDERATION}"))
+    homes.exchange("alice", *present)
+    alice = homes.restart("alice")
+    homes.exchange("alice", *present)
+    assert (alice.reader.removed_members(), alice.writer.unverified_feeds()) == ({f"carol.{FEDERATION}"}, {})
+
+
 @pytest.mark.parametrize("seed", seeds(3, 20))
 def test_whatever_a_friend_has_seen_is_in_the_merged_history(homes: TestFederation, seed: int) -> None:
-    """Up to three copies write and are restarted, and friends follow any of them, or each other."""
+    """Up to three copies write, and friends follow any of them, or each other."""
     rng, copies, seen = random.Random(seed), ["alice", "twin"], {}
     third_at = rng.randrange(60)
     for step in range(30):

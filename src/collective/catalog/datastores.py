@@ -11,6 +11,7 @@ from shlex import quote
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT, add_numbers
 from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, store_feed_id
 from collective.catalog.feeds import store_keys
+from collective.catalog.feeds.rollback_check import rights_refusal
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import (
     check_no_rights_leak,
@@ -366,7 +367,8 @@ def maintain(writer: FeedWriter, now: float) -> bool:
         for store in writer.reader.own_datastores():
             if not writer.is_unverified(store.feed_id):
                 changed = _maintain_own(writer, store, now) or changed
-        if writer.may_publish() and (wraps := store_keys.missing_wraps(writer, now)):
+        may_wrap = writer.may_publish() and rights_refusal(writer) is None
+        if may_wrap and (wraps := store_keys.missing_wraps(writer, now)):
             writer.publish(*wraps)
             changed = True
     return changed
@@ -377,7 +379,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)
     hosts = sorted([*hosts, *_hosts_for_deletion(writer, store, hosts)])
-    rotate = _has_lost_a_reader(writer, store, now)
+    rotate = store_keys.has_lost_a_reader(writer, store, now)
     if list(store.hosts) == hosts and not rotate:
         return False
     definition = definition_of(writer, store.feed_id)
@@ -407,9 +409,3 @@ def _hosts_for_deletion(writer: FeedWriter, store: DataStore, chosen: list[str])
         for one in others
         if one in placed or (holds_copies if one in current else has_stated_copies)(writer, feed_id, one)
     }
-
-
-def _has_lost_a_reader(writer: FeedWriter, store: DataStore, now: float) -> bool:
-    """Whether the current key was wrapped for a member that may not read any more."""
-    recipients = store_keys.key_recipients(writer.reader, store)
-    return writer.reader.readers_among(recipients, store.feed_id, now) != recipients

@@ -8,6 +8,7 @@ from collective.catalog import datastores, holdings, rights
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery import new_epochs, root_signing
 from collective.catalog.recovery.reapply import replay
+from collective.catalog.recovery.renumbering import renumber_queues
 from collective.catalog.snapshots.truncate import sweep_dropped
 from collective.catalog.state import shadow_tree
 
@@ -21,7 +22,7 @@ def maintain_feeds(writer: FeedWriter, now: float) -> bool:
     """Epochs and returned operations. `now` in seconds since 1970."""
     changed = new_epochs.open_epochs(writer) or root_signing.settle_rivals(writer)
     changed = root_signing.depose_removed_signer(writer) or changed
-    return replay(writer, now) or changed
+    return any([replay(writer, now), renumber_queues(writer), changed])
 
 
 def maintain_settings(writer: FeedWriter, now: float) -> bool:

@@ -64,6 +64,7 @@ class DataStore:
     is_hidden: bool = False  # adopted, or purged here; or another member is still adopting files into it
     is_orphaned: bool = False  # its owner was removed
     epoch_number: int = 0  # of its feed here
+    is_unverified: bool = False  # it is this home's, which signs nothing on its feed now
 
     def grant_hint(self, rights: str, domain: str) -> str:
         """How a member gets rights in it."""

@@ -768,7 +768,7 @@ class HandBackRequest(_message.Message):
 
     @_builtins.property
     def evidence(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Entry, one of each branch of a fork; never signed again"""
+        """two Entry that prove a fork; they are not signed again"""
 
     def __init__(
         self,

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed, ForkState
-from collective.catalog.entries.entry import MAX_SEQ, ParsedEntry, parse_entry
+from collective.catalog.entries.entry import MAX_SEQ, ParsedEntry, epoch_start_of, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
-from collective.catalog.state.epochs import epochs_of
+from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.stores import note_change
 from collective.wire import feed_pb2
+
+QUEUE_BASE = "queue_base"  # begins a key in `meta`: feed id, hash of an entry, id of the last change queued on it
 
 
 def is_collecting(writer: FeedWriter, feed: Feed) -> bool:
@@ -41,11 +43,35 @@ def keep_evidence(database: Database, entry: ParsedEntry, state: ForkState) -> N
         database.execute("UPDATE feeds SET forked = max(forked, ?) WHERE feed_id = ?", state.value, header.feed_id)
 
 
-def end_fork(database: Database, feed_id: bytes) -> None:
-    """Go on with the chain as it stands; inside a change. The stock of inode numbers may be another branch's lease."""
-    if database.execute("UPDATE feeds SET forked = 0 WHERE feed_id = ? AND forked", feed_id):
+def end_fork(writer: FeedWriter, feed_id: bytes) -> None:
+    """Go on with the chain as it stands; inside a change. The feed's writer keeps the whole branches that it has
+    collected, to sign them again. The stock of inode numbers may be another branch's lease."""
+    database, reader = writer.database, writer.reader
+    if (feed := reader.feed(feed_id)) is None:
+        return
+    kept = set(database.column("SELECT hash FROM abandoned WHERE feed_id = ?", feed_id))
+    rows = database.connection().execute("SELECT entry FROM forks WHERE feed_id = ? ORDER BY seq", (feed_id,))
+    for entry in (parse_entry(raw) for (raw,) in rows) if writer.is_own(feed_id) else ():
+        is_whole = entry.header.previous_hash in kept or follows_chain(reader, feed, entry)
+        if is_whole and reader.entry_hash(feed_id, entry.header.seq) != entry.hash:
+            keep_abandoned(database, entry)
+            kept.add(entry.hash)
+    rows.close()
+    if database.execute("DELETE FROM forks WHERE feed_id = ?", feed_id):
+        database.execute("UPDATE feeds SET forked = 0 WHERE feed_id = ?", feed_id)
         database.execute("DELETE FROM number_stock WHERE feed_id = ?", feed_id)
-    database.execute("DELETE FROM forks WHERE feed_id = ?", feed_id)
+
+
+def note_queue_base(database: Database, feed: Feed) -> None:
+    """Record that the queued changes of an own DataStore build on a head that is being rolled back. They wait until
+    catalog/recovery/renumbering has changed their inode numbers. Inside a change."""
+    query = "SELECT random FROM staged WHERE feed_id = ? AND state = 'waiting' ORDER BY number DESC LIMIT 1"
+    if (last := database.value(query, feed.feed_id)) and not queue_awaits_replay(database, feed.feed_id):
+        database.set_meta(f"{QUEUE_BASE} {feed.feed_id.hex()} {feed.head.hash.hex()} {last.hex()}", 1)
+
+
+def queue_awaits_replay(database: Database, feed_id: bytes) -> bool:
+    return database.has("SELECT 1 FROM meta WHERE key GLOB ?", f"{QUEUE_BASE} {feed_id.hex()} *")
 
 
 def collected_parent(database: Database, entry: ParsedEntry) -> ParsedEntry | None:
@@ -91,11 +117,27 @@ def _position(writer: FeedWriter, feed: Feed) -> feed_pb2.Position:
     query = "SELECT min(min(seq), ?2), min(max(seq), ?2) FROM forks WHERE feed_id = ?1"
     ((lowest, highest),) = reader.database.rows(query, feed.feed_id, head.seq)
     seq = max(2 * lowest - highest - 2, feed.dropped_seq)
-    epoch = next(one for one in epochs_of(reader, feed.feed_id) if seq <= one.last_seq)
-    return feed_pb2.Position(epoch_number=epoch.number, epoch_id=epoch.id, seq=seq)
+    first = _first_collected(reader, feed)
+    before = start.base if (start := epoch_start_of(first, feed.kind)) else first.header
+    for epoch in reversed(epochs_of(reader, feed.feed_id)):  # the other branch has none of the later ones
+        if epoch.first_seq <= seq and (epoch.id == before.epoch_id or epoch.number < before.epoch_number):
+            return feed_pb2.Position(epoch_number=epoch.number, epoch_id=epoch.id, seq=min(seq, epoch.last_seq))
+    return feed_pb2.Position()
+
+
+def _first_collected(reader: Reader, feed: Feed) -> ParsedEntry:
+    query = "SELECT entry FROM forks WHERE feed_id = ? ORDER BY seq LIMIT 1"
+    return parse_entry(reader.database.value(query, feed.feed_id))
 
 
 def evidence_for_writer(reader: Reader, feed: Feed) -> list[bytes]:
-    """An entry of each branch. Whichever copy of the writer's home gets them lacks one."""
-    other = reader.database.column("SELECT entry FROM forks WHERE feed_id = ? LIMIT 1", feed.feed_id)
-    return [*other, *reader.entries_after(feed.feed_id, feed.head.seq - 1, max_entries=1)]
+    """The entry here, and the one that contradicts it."""
+    other = _first_collected(reader, feed)
+    return [*reader.entries_after(feed.feed_id, min(other.header.seq, feed.head.seq) - 1, max_entries=1), other.raw]
+
+
+def contradicts(one: ParsedEntry, other: ParsedEntry) -> bool:
+    """Whether `other` stands in the place of `one`, or follows another entry there."""
+    here, there = one.header, other.header
+    named = {here.seq: other.hash, here.seq + 1: there.previous_hash}.get(there.seq, one.hash)
+    return (here.feed_id, here.epoch_id) == (there.feed_id, there.epoch_id) and named != one.hash

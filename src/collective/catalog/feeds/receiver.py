@@ -14,7 +14,7 @@ A forked feed stays at its head until another branch has won (catalog/feeds/fork
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, ForkState, Gap, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
@@ -23,8 +23,8 @@ from collective.catalog.feeds.rollback import go_back, is_built, roll_back
 from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN, SECOND_COPY_HINT
 from collective.catalog.feeds.store_keys import open_wraps, open_wraps_in
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq, operation_ids
-from collective.core.errors import Conflict
+from collective.catalog.state.epochs import entry_hash_at, is_in_snapshot, keep_abandoned, last_kept_seq
+from collective.core.errors import Conflict, Corrupt
 from collective.wire import feed_pb2
 
 
@@ -107,11 +107,13 @@ class FeedReceiver:
         kept = parse_entry(branch[0]).header.seq - 1
         self._check_built(feed, kept, at_once=at_once)
         with self._database.change():
-            forks.end_fork(self._database, feed.feed_id)
             if kept < feed.head.seq:
+                if own:
+                    forks.note_queue_base(self._database, feed)
                 self._roll_back(feed, kept)
             for raw in branch:
                 self._applier.apply(parse_entry(raw))
+            forks.end_fork(self._writer, feed.feed_id)
             if own:
                 self._writer.note_recovered_head(feed.feed_id)
             if feed.kind == "member":
@@ -247,20 +249,22 @@ class FeedReceiver:
                 raise Conflict(f"feed {entry.header.feed_id.hex()[:12]} is not written here")
             if self._is_replaced_by_a_copy(entry, kind):
                 raise Gap("a second copy of this home has continued its feeds", "the entries are returned to that one")
-            if is_in_snapshot(self._reader, entry.header):
-                if not all(map(self._reader.is_applied, operation_ids(self._reader, entry) or ())):
-                    keep_abandoned(self._database, entry)
-            elif not self._writer.is_unverified(entry.header.feed_id):
+            if not self._writer.is_unverified(entry.header.feed_id) and not is_in_snapshot(self._reader, entry.header):
                 self.receive(raw)
             elif self._hash_at_position_of(entry) != entry.hash:
                 keep_abandoned(self._database, entry)
 
-    def take_evidence(self, raw: bytes) -> None:
-        """Stop signing on an own feed if a member shows an unknown entry of its present epoch. Raises: as `receive`."""
-        header = parse_entry(raw).header
+    def take_evidence(self, evidence: Sequence[bytes]) -> None:
+        """Stop signing on an own feed if two entries prove a fork of its present epoch. Raises: Corrupt, NotFound."""
+        if len(evidence) != 2:
+            raise Corrupt("the evidence of a fork is two entries")
+        one, other = map(parse_entry, evidence)
         with self._database.lock:
-            if self._writer.is_own(header.feed_id) and self._reader.head(header.feed_id).epoch_id == header.epoch_id:
-                self.receive(raw)
+            self._applier.verify(one)
+            self._applier.verify(other)
+            head = self._writer.own_heads().get(one.header.feed_id)
+            if head is not None and head.epoch_id == one.header.epoch_id and forks.contradicts(one, other):
+                self._keep_fork(other if self._hash_at_position_of(one) == one.hash else one)
 
     def _is_replaced_by_a_copy(self, returned: ParsedEntry, kind: str) -> bool:
         """Whether this process has stopped signing that feed, or knows no epoch that supersedes the entry."""

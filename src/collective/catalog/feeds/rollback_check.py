@@ -22,11 +22,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from collective.catalog.database.connection import Database
+from collective.catalog.entries.entry import decode, parse_entry
 from collective.catalog.feeds.contacts import forget_contacts, known_contacts, never_connected
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.models import path_text
 from collective.catalog.state.datastore_claims import is_given_up
-from collective.catalog.state.stores import note_change
+from collective.catalog.state.stores import note_change, note_joined
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
 from collective.wire import feed_pb2
@@ -154,6 +155,7 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
         writer.database.execute("INSERT OR REPLACE INTO doubts VALUES (?, ?)", feed_id, reason)
         # numbers in stock may have been handed out in what is lost; other owners lease fresh ones meanwhile
         writer.database.execute("DELETE FROM number_stock")
+        note_joined(writer.database)  # mounts drop theirs
         note_change(writer.database)
 
 
@@ -218,7 +220,19 @@ def lists_no_others(writer: FeedWriter) -> bool:
 def _others(writer: FeedWriter) -> set[str]:
     """The members that may have received this home's entries, even if they joined after its database was saved."""
     known = writer.reader.active_members().keys() | (known_contacts(writer) or set())
-    return known - writer.reader.removed_members() - {writer.own_domain} - never_connected(writer)
+    removed = writer.reader.removed_members() | _removed_on_other_branches(writer)
+    return known - removed - {writer.own_domain} - never_connected(writer)
+
+
+def _removed_on_other_branches(writer: FeedWriter) -> set[str]:
+    """The members whose removal this home will sign again after the recovery."""
+    query = (
+        "SELECT entry FROM forks WHERE feed_id = ?1"
+        " UNION SELECT entry FROM abandoned WHERE feed_id = ?1 AND NOT replayed"
+    )
+    entries = writer.database.column(query, writer.root_feed_id) if writer.writes("root", "") else []
+    bodies = (decode(feed_pb2.RootBody, parse_entry(raw).public_part) for raw in entries)
+    return {one.remove_member.member_domain for body in bodies for one in body.operations}
 
 
 def excused(writer: FeedWriter) -> set[str]:

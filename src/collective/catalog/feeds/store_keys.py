@@ -80,6 +80,12 @@ def key_recipients(reader: Reader, store: DataStore) -> set[str]:
     return set(reader.database.column(query, store.feed_id, store.key_name, store.owner))
 
 
+def has_lost_a_reader(writer: FeedWriter, store: DataStore, now: float) -> bool:
+    """Whether the current key was wrapped for a member that may not read any more."""
+    recipients = key_recipients(writer.reader, store)
+    return writer.reader.readers_among(recipients, store.feed_id, now) != recipients
+
+
 def members_without_key(writer: FeedWriter) -> list[str]:
     """Members whose record is here and has no usable wrapping key; for people."""
     members = writer.reader.active_members().values()

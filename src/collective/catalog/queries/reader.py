@@ -180,6 +180,7 @@ class Reader:
     def _read_stores(self) -> list[DataStore]:
         rows = self.database.rows(
             "SELECT d.feed_id, d.owner, d.definition, coalesce(f.epoch_number, 0),"
+            " EXISTS (SELECT 1 FROM doubts WHERE feed_id IN (d.feed_id, x'')),"
             " (SELECT i.store FROM inodes i WHERE i.store = f.tree AND i.number = 1 AND f.opened_seq >= f.dropped_seq)"
             " FROM datastores d JOIN datastore_claims c ON c.feed_id = d.feed_id"
             " LEFT JOIN feeds f ON f.feed_id = d.feed_id ORDER BY c.since, d.feed_id"
@@ -187,7 +188,7 @@ class Reader:
         stores: list[DataStore] = []
         prefixes: set[int] = set()
         removed = self.removed_members()
-        for feed_id, owner, definition_bytes, epoch_number, number in rows:
+        for feed_id, owner, definition_bytes, epoch_number, is_unverified, number in rows:
             definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
             stores.append(
                 DataStore(
@@ -208,6 +209,7 @@ class Reader:
                     first_late_seq=definition.first_late_seq,
                     is_orphaned=owner in removed,
                     epoch_number=epoch_number,
+                    is_unverified=bool(is_unverified) and owner == self.own_domain,
                 )
             )
             prefixes.add(stores[-1].inode_prefix)

@@ -91,11 +91,11 @@ def _own_feed_ids(writer: FeedWriter) -> list[bytes]:
 
 def open_epoch(writer: FeedWriter, feed_id: bytes) -> None:
     """Open the next epoch of a feed that this home writes, or takes over, on its present end; inside a change."""
+    end_fork(writer, feed_id)
     head = writer.reader.head(feed_id)
     kept = newest_kept_head(writer, feed_id)
     left = writer.database.value("SELECT max(epoch_number) FROM abandoned WHERE feed_id = ?", feed_id) or 0
     number = max(1, head.epoch_number, kept.epoch_number if kept else 0, left) + 1
-    end_fork(writer.database, feed_id)
     writer.append_opening(
         feed_id,
         feed_pb2.Position(epoch_number=number, epoch_id=os.urandom(16), seq=head.seq, hash=head.hash),

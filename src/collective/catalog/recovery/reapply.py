@@ -21,12 +21,14 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.commit.inode_numbers import is_leased
 from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entry
-from collective.catalog.feeds.rollback_check import note_returned_datastore
+from collective.catalog.feeds.rollback_check import note_returned_datastore, rights_refusal
+from collective.catalog.feeds.store_keys import has_lost_a_reader, time_for_keys
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
-from collective.catalog.recovery.renumbering import branch_of, renumber
+from collective.catalog.recovery.renumbering import branch_of, renumber_operations
 from collective.catalog.recovery.returned_datastores import without_losses
+from collective.catalog.recovery.returned_rights import ask_for_review
 from collective.wire import feed_pb2, submit_pb2
 
 ENTRIES_PER_ROUND = 64  # a round is one change: the writer thread is free in between
@@ -55,7 +57,7 @@ def replay(writer: FeedWriter, now: float) -> bool:
             with writer.database.change():
                 entry = parse_entry(raw)
                 if not _replay_entry(writer, kind, entry, now):
-                    break  # its key is on the way; what comes after it waits too
+                    break  # what comes after it waits too
                 values = branch_of(writer, entry, kind), feed_id, epoch, seq, hash_
                 writer.database.execute(
                     "UPDATE abandoned SET replayed = ? WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
@@ -66,7 +68,7 @@ def replay(writer: FeedWriter, now: float) -> bool:
 
 
 def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float) -> bool:
-    """Sign an entry's operations again; False when it cannot be decrypted yet."""
+    """Sign an entry's operations again; False while it cannot be decrypted, or a revoked reader could read it."""
     body = parse_body(kind, entry.public_part)
     if isinstance(body, feed_pb2.RootBody):
         removed = writer.reader.removed_members()
@@ -88,6 +90,9 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     store, encrypted = writer.reader.find_store(entry.header.feed_id), writer.reader.decrypted(entry)
     if store is None or not store.readable or encrypted is None:
         return False
+    awaits_new_key = has_lost_a_reader(writer, store, time_for_keys(writer, now)) and not store.is_being_adopted
+    if awaits_new_key or rights_refusal(writer):
+        return False
     operations = [
         op for op in encrypted.operations if not op.HasField("forget") and not writer.reader.is_applied(op.id)
     ]
@@ -100,7 +105,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     if leases or layouts:
         lacking = feed_pb2.StorePublic(layouts=layouts.values(), placements=placements)
         writer.append_store(store.feed_id, lacking, leases=leases)
-    renumber(writer, store, branch_of(writer, entry, "store"), encrypted.operations)
+    renumber_operations(writer, store, branch_of(writer, entry, "store"), encrypted.operations)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
         changes = [submit_pb2.StagedOperation(operation=operation) for operation in group]
         outcomes, _ = _ReplayBatch(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(changes)
@@ -158,6 +163,8 @@ def _not_outdated(
         if writer.reader.is_applied(operation.id):
             continue
         subject = _subject(operation)
+        if subject is not None and subject[0] == "grant" and _is_withdrawal(operation) and subject in decided():
+            ask_for_review(writer)  # one of the two may have given a part of it again
         if subject is None or _is_withdrawal(operation) or subject not in decided():
             yield operation
         elif isinstance(operation, feed_pb2.MemberOperation) and (changes := decided()[subject]):

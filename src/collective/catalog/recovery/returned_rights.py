@@ -19,7 +19,12 @@ def note_returned_rights(writer: FeedWriter) -> None:
     feed_id = writer.own_member_feed()
     is_unknown = writer.heads_kept.newest(feed_id) is None and len(writer.member_responses.answered) < ENOUGH_MEMBERS
     if lost_head(writer, feed_id) or is_unknown:
-        writer.database.set_meta("rights_returned", int(writer.clock.wall()))
+        ask_for_review(writer)
+
+
+def ask_for_review(writer: FeedWriter) -> None:
+    """Have `status` warn for a week."""
+    writer.database.set_meta("rights_returned", int(writer.clock.wall()))
 
 
 def rights_returned_at(reader: Reader) -> int | None:

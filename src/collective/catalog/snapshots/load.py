@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import parse_entry
-from collective.catalog.feeds.forks import end_fork, is_collecting
+from collective.catalog.feeds.forks import end_fork, is_collecting, note_queue_base
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
-from collective.catalog.state.epochs import epochs_of, keep_abandoned, operation_ids
+from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, stored_head
 from collective.catalog.state.stores import add_feed, advance_lamport_clock, note_change, set_head, stored_entries
 from collective.core.errors import Conflict, Corrupt
@@ -64,8 +64,8 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
             keep_abandoned(database, entry)
     if feed is not None and (feed.forked or opened_seq or owner == writer.own_domain):
         _keep_other_branch(writer, feed)
-    end_fork(database, store_id)
     database.execute("DELETE FROM entries WHERE feed = ?", number)
+    end_fork(writer, store_id)
     advance_lamport_clock(database, head.base_lamport)
     note_change(database)
 
@@ -76,13 +76,18 @@ def _keep_other_branch(writer: FeedWriter, feed: Feed) -> None:
     first = None
     with writer.database.each("SELECT entry FROM entries WHERE feed = ? ORDER BY seq DESC", feed.id) as rows:
         for entry in (parse_entry(raw) for (raw,) in rows):
-            ids = operation_ids(writer.reader, entry)
-            if ids is None or not all(map(writer.reader.is_applied, ids)):
+            encrypted = writer.reader.decrypted(entry)
+            ids = [one.id for one in encrypted.operations if one.id.random] if encrypted else []
+            if encrypted is None or not all(map(writer.reader.is_applied, ids)):
                 first = entry.header.seq
             elif any(one.writer == feed.owner for one in ids):
                 break
-    for entry in stored_entries(writer.database, feed.id, first - 1) if first else ():
+    if first is None:
+        return
+    for entry in stored_entries(writer.database, feed.id, first - 1):
         keep_abandoned(writer.database, entry)
+    if feed.owner == writer.own_domain:
+        note_queue_base(writer.database, feed)
 
 
 def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:

@@ -110,12 +110,6 @@ def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None
     return epochs[-1].last_seq if epochs else 0
 
 
-def operation_ids(reader: Reader, entry: ParsedEntry) -> list[feed_pb2.OperationId] | None:
-    """The ids of the tree operations in a store's entry; None while its key is missing."""
-    encrypted = reader.decrypted(entry)
-    return None if encrypted is None else [one.id for one in encrypted.operations if one.id.random]
-
-
 def keep_abandoned(database: Database, entry: ParsedEntry) -> None:
     """Store a superseded entry. A new one makes the later ones due for replay again: the removal of a file may have
     been returned before its creation."""

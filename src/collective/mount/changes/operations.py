@@ -64,18 +64,18 @@ BLOCK_COUNT = 1024  # a second of creating at full speed; what is left of a bloc
 
 
 class InodeNumbers:
-    """A stock for each DataStore, leased from the coordinator in blocks. A block ends with its feed's epoch, since a
-    second copy of this home may have used it."""
+    """A stock for each DataStore, leased from the coordinator in blocks. A block ends at a new epoch or when the
+    feed becomes unverified, since a second copy of this home may have used it."""
 
     def __init__(self, committer: Committer, leases: Leases) -> None:
         self._committer = committer
         self._leases = leases
-        self._blocks: dict[tuple[bytes, int], range] = {}
+        self._blocks: dict[tuple[bytes, int, bool], range] = {}
         self._locks: dict[bytes, asyncio.Lock] = {}
 
     async def take(self, store: DataStore) -> int:
         """A number that is not in use. Waits only when the block is used up. Raises: Unreachable, Refused."""
-        key = store.feed_id, store.epoch_number
+        key = store.feed_id, store.epoch_number, store.is_unverified
         block = self._blocks.get(key)
         if not block:
             lease = partial(self._committer.lease_numbers, store.feed_id, BLOCK_COUNT)

@@ -13,7 +13,7 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from collective.catalog import Catalog, Gap, SupersededEntries
+from collective.catalog import Catalog, SupersededEntries
 from collective.catalog.feeds import rollback_check
 from collective.catalog.recovery import return_entries
 from collective.catalog.recovery.late_answers import note_late_answer, unanswered
@@ -94,14 +94,13 @@ class RollbackRecovery:
 
     async def hand_back(self, caller: Caller, request: control_pb2.HandBackRequest) -> control_pb2.HandBackReply:
         """Keep entries of own feeds that came back; every one is verified as ours. Durable when it answers."""
-        if (count := len(request.entries) + len(request.evidence)) > MAX_BATCH_ENTRIES:
-            raise Refused(f"{count} entries in one call", f"hand back up to {MAX_BATCH_ENTRIES}")
+        if len(request.entries) > MAX_BATCH_ENTRIES:
+            raise Refused(f"{len(request.entries)} entries in one call", f"hand back up to {MAX_BATCH_ENTRIES}")
 
         def keep() -> None:
             receiver = self.catalog.receiver
-            for entry in request.evidence:
-                with suppress(Conflict, Gap):
-                    receiver.take_evidence(entry)
+            if request.evidence:
+                receiver.take_evidence(request.evidence)
             for entry in request.entries:
                 try:
                     receiver.take_returned(entry)

@@ -197,9 +197,8 @@ class EntryTaker:
             if not wanted:
                 return PullResult(progress=False, complete=True)
         heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in wanted]
-        request = control_pb2.FollowRequest(
-            heads=heads, entries_only=bool(forked) or domain in self._entries_only, all_feeds=feeds is None
-        )
+        entries_only = domain in self._entries_only or any(feed in forked for feed, _ in wanted)
+        request = control_pb2.FollowRequest(heads=heads, entries_only=entries_only, all_feeds=feeds is None)
         now = asyncio.get_running_loop().time
         began = now()
         longer_seconds, until = self._timeouts.get(domain, (0.0, began))

@@ -31,6 +31,7 @@ from collective.catalog.commit.adopted_queue import adopters_with_work, follow_a
 from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
+from collective.catalog.feeds.forks import queue_awaits_replay
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable, names_removal
 from collective.core.halving import in_halves
@@ -138,7 +139,8 @@ class OutboxSender:
     def life(self, store: DataStore) -> int:
         """0 while the owner cannot commit changes to a DataStore, else the owner's incarnation number."""
         if store.owner == self.catalog.own_domain:
-            return 0 if self.catalog.writer.is_unverified(store.feed_id) else 1
+            writer, feed_id = self.catalog.writer, store.feed_id
+            return 0 if writer.is_unverified(feed_id) or queue_awaits_replay(writer.database, feed_id) else 1
         return self.reachable(store.owner)
 
     # ------------------------------------------------------------ handing in
