@@ -7,12 +7,24 @@ import shutil
 from contextlib import suppress
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation, commit_path, operation_id, put, rebuild, state_of, tree_of
+from simulation.chance import seeded
+from support.catalogs import (
+    FEDERATION,
+    TestFederation,
+    commit_path,
+    operation_id,
+    put,
+    put_film,
+    rebuild,
+    state_of,
+    tree_of,
+)
 from support.seeds import seeds
 
 from collective.catalog import Catalog, datastores, maintenance, rights
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.entries.head_files import mark_place
 from collective.catalog.feeds.forks import queue_awaits_replay
@@ -25,8 +37,9 @@ FRIENDS = ["bob", "carol"]
 
 
 @pytest.fixture
-def homes(federation: TestFederation) -> TestFederation:
-    """alice's /media, which bob and carol read; `twin` is an image of her disk."""
+def homes(federation: TestFederation, monkeypatch: pytest.MonkeyPatch) -> TestFederation:
+    """alice's /media, which bob and carol read; `twin` is an image of her disk, and draws the same inode numbers."""
+    monkeypatch.setattr(inode_numbers, "LEASE_OFFSETS", 1)
     for name in FRIENDS:
         federation.add(name)
     alice = federation.catalogs["alice"]
@@ -45,6 +58,8 @@ def clone(homes: TestFederation, name: str) -> Catalog:
     mark_place(homes.folder(name) / "heads")
     homes.keys[name] = homes.keys["alice"]
     homes.catalogs |= {one: homes.open(one) for one in ("alice", name)}
+    for one in ("alice", name):  # as if the image included the memory: both go on with the same inode numbers
+        homes.catalogs[one].writer.stocked_stores.update(homes.catalogs[one].reader.heads())
     return homes.catalogs[name]
 
 
@@ -119,6 +134,47 @@ def test_later_changes_follow_a_file_to_its_new_number(homes: TestFederation) ->
         commit_path(alice, operation_id(), request, "client@alice.media.collective")
     assert alice.reader.tree.find(b"/media/folder/final").number == twin.reader.tree.find(b"/media/theirs1").number
     assert files(repair(homes)) == {b"before": 7, b"folder/final": 2} | theirs
+
+
+def test_files_of_two_copies_usually_keep_their_numbers(homes: TestFederation, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So that open files, working directories and other members' queued changes stay with them."""
+    monkeypatch.undo()
+    for copy in ("twin", "alice"):
+        homes.restart(copy)
+    numbers = {}
+    with seeded(1):
+        for copy in ("twin", "alice"):
+            made = put_many(homes.catalogs[copy], copy.encode(), 20)
+            numbers |= {path: homes.catalogs[copy].reader.tree.find(b"/media/" + path).number for path in made}
+    homes.exchange("twin", *FRIENDS)
+    tree = repair(homes).reader.tree
+    assert numbers == {path: tree.find(b"/media/" + path).number for path in numbers}
+
+
+@pytest.mark.parametrize("count", [1, 9])
+def test_a_deleted_datastore_comes_back_for_files_of_the_other_branch(homes: TestFederation, count: int) -> None:
+    twin = homes.catalogs["twin"]
+    put_many(twin, b"theirs", 2)
+    for path in files(twin):
+        commit_path(twin, operation_id(), control_pb2.RemovePath(path=b"/media/" + path), "client@alice")
+    delete_datastore(twin.writer, b"/media")
+    homes.exchange("twin", *FRIENDS)
+    mine = put_many(homes.catalogs["alice"], b"mine", count)
+    assert files(repair(homes)).items() >= mine.items()
+
+
+def test_a_copy_of_a_content_that_the_other_branch_released_is_listed_as_refused(homes: TestFederation) -> None:
+    version = put_film(homes.catalogs["alice"], b"/media/film", [f"alice.{FEDERATION}"])
+    third = clone(homes, "third")
+    put_many(third, b"theirs", 5)
+    store = third.reader.datastores()[0].feed_id
+    commit_path(third, operation_id(), control_pb2.RemovePath(path=b"/media/film"), "client@alice")
+    third.writer.append_store(store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=version)]))
+    homes.exchange("third", *FRIENDS)
+    copy = control_pb2.CopyPath(source=b"/media/film", destination=b"/media/copy")
+    commit_path(homes.catalogs["alice"], operation_id(), copy, "client@alice")
+    (listed,) = outbox.pending(restart_after_report(homes).writer)
+    assert (listed.path, listed.reason) == (b"/media/copy", "that version was deleted for good")
 
 
 def test_a_file_that_both_copies_changed_is_kept_twice(homes: TestFederation) -> None:

@@ -254,7 +254,7 @@ def test_an_entry_is_not_served_before_its_head_is_kept(federation: TestFederati
         assert len(alice.writer.entries_after(store, before.seq)) == 1
     assert alice.writer.heads_kept.keep == keep
     maintenance.maintain(alice.writer, federation.clock.wall())
-    assert len(alice.writer.entries_after(store, before.seq)) == 2
+    assert len(alice.writer.entries_after(store, before.seq)) == 3, "with a lease"
     assert alice.writer.heads_kept.newest(store) == alice.reader.heads()[store]
 
 

@@ -154,7 +154,7 @@ PLANTS = {
     },
     "numbers go on where the older copy left them": {
         "collective.catalog.state.stores.NUMBER_GAP": 1,
-        "collective.catalog.commit.inode_numbers.EPOCH_OFFSETS": 1,
+        "collective.catalog.commit.inode_numbers.LEASE_OFFSETS": 1,
     },
 }
 

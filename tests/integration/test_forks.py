@@ -53,11 +53,10 @@ def test_a_home_that_went_back_to_an_image_is_merged(federation: Federation, tmp
         bob.ok("put", tmp_path / "note", f"/bobs/since{number}")  # without a coordinator: nobody is asked
 
     bob.start()
-    for home in (bob, alice)[: 1 + (since > lost)]:  # a longer branch is not asked to look at a shorter one
-        wait_for(lambda home=home: "two different entries are signed" in first_line(home), f"{home.name} to say so")
-        assert first_line(home).startswith("HEALTH_ERR")
-        assert "/bobs@bob.media.collective" in first_line(home)
-        assert '"event": "catalog.fork"' in (home.path / "coordinator.log").read_text()
+    wait_for(lambda: first_line(bob).startswith("HEALTH_ERR: entries came that this home signed"), "bob to say so")
+    assert '"event": "catalog.fork"' in (bob.path / "coordinator.log").read_text()
+    if since > lost:  # a follower does not pull a shorter branch
+        assert "two different entries are signed for one place of /bobs@bob.media.collective" in first_line(alice)
     assert "start this coordinator again" in bob.run("status").out
     alice.ok("datastore", "create", "/alices")
     alice.ok("datastore", "grant", "/alices", "read", "bob@media.collective")

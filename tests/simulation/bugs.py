@@ -280,7 +280,7 @@ def _what_was_taken_back_is_not_handed_over(patch: pytest.MonkeyPatch) -> None:
 
 def _numbers_go_on_from_the_old_copy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(f"{CATALOG}.state.stores.NUMBER_GAP", 1)
-    patch.setattr(f"{CATALOG}.commit.inode_numbers.EPOCH_OFFSETS", 1)
+    patch.setattr(f"{CATALOG}.commit.inode_numbers.LEASE_OFFSETS", 1)
 
 
 # ---------------------------------------------------------------- queueing

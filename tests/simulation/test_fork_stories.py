@@ -21,6 +21,11 @@ from collective.catalog.entries.head_files import mark_place
 from collective.catalog.snapshots.truncate import drop_entries
 
 
+@pytest.fixture(autouse=True)
+def same_inode_numbers_in_all_branches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.catalog.commit.inode_numbers.LEASE_OFFSETS", 1)
+
+
 class ForkStory(Story):
     def __init__(self, federation: TestFederation, random: Random) -> None:
         super().__init__(federation, random)

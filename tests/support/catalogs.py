@@ -195,9 +195,10 @@ class TestFederation:
 
     def saved_database(self, name: str) -> dict[str, bytes]:
         """A copy of a home's database as it is now, as a backup would have it."""
+        stocked = self.catalogs[name].writer.stocked_stores
         self.catalogs[name].close()
         saved = {path.name: path.read_bytes() for path in self.folder(name).glob("catalog.db*")}
-        self.restart(name)
+        self.restart(name).writer.stocked_stores = stocked  # as if it had gone on running
         return saved
 
     def restart(self, name: str, database: dict[str, bytes] | None = None, *without: str) -> Catalog:

@@ -146,7 +146,9 @@ class Homes:
 @pytest.fixture(scope="module")
 def homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Homes]:
     with folder_in_memory(tmp_path_factory.mktemp("homes")) as folder:
-        made = Homes(folder)
+        with pytest.MonkeyPatch.context() as patch:  # both worlds lease the same inode numbers
+            patch.setattr("collective.catalog.commit.inode_numbers.LEASE_OFFSETS", 1)
+            made = Homes(folder)
         yield made
         made.close()
 

@@ -175,7 +175,7 @@ def _check_level(result: PutResult, address: str, level: str | None) -> None:
     if result.refused_by_members:
         raise Refused(
             f"{address} is stored on this machine alone, which the other homes refuse",
-            "store it at the machine that has taken this one's place",
+            "if another machine has taken this one's place, store it there; else see `collective status`",
         )
     if result.asked == "two" and result.level != "two" and not result.refused_by_owner:  # `failures` has that
         then = "it is copied when the DataStore's owner has taken it" if result.staged else "it goes on being copied"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import filterfalse
 from typing import Any
 
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
+from collective.catalog.recovery.late_answers import has_returned_entries
 from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import pages_wanted
 from collective.catalog.recovery.returned_rights import rights_returned_at
@@ -39,9 +41,11 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
         yield Finding("warning", what, rollback_check.mend(writer), "old-database")
     elif (recovery := unverified_document(writer)) is not None:
         feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
+        hidden = ", and those of a second history are hidden" if has_returned_entries(writer) else ""
         yield Finding(
             "error",
-            f"the database is being recovered from the other homes: {feeds} ({reasons}); changes are kept until then",
+            f"the database is being recovered from the other homes: {feeds} ({reasons}); changes are kept until then"
+            + hidden,
             recovery["mend"],
             "old-database",
         )
@@ -53,15 +57,12 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
             "leave the coordinator running; a home that is away and has copies has to come back",
             "lists-of-chunks",
         )
-    for feed_id in writer.forked_feeds():
-        own = writer.is_own(feed_id)
+    for feed_id in filterfalse(writer.is_own, writer.forked_feeds()):  # an own one is unverified too
         yield Finding(
             "error",
             f"two different entries are signed for one place of {_feed_in_words(writer, feed_id)}; both are kept,"
-            f" nothing more of it is {'signed' if own else 'taken'} until they are merged",
-            rollback_check.mend(writer)
-            if own
-            else "its owner's home was copied or rolled back, or its key was stolen; tell them. `collective status`"
+            " nothing more of it is taken until they are merged",
+            "its owner's home was copied or rolled back, or its key was stolen; tell them. `collective status`"
             " there says how to merge (the manual: Two copies of one home)",
             "forked-history",
             _feed_in_words(writer, feed_id),

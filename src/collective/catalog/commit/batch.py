@@ -278,7 +278,7 @@ class Batch:
         if not operation.HasField("create"):
             return ""
         number = operation.create.inode
-        leased = any(number in block for block in self._numbers) or self._lease_from_gap(number)
+        leased = any(number in block for block in reversed(self._numbers)) or self._lease_from_gap(number)
         if leased or was_lost(self._writer, self._store.store_number, number):
             return ""
         return "an inode number that was not leased to the writer"

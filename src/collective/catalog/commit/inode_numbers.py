@@ -8,8 +8,8 @@ gap of 2^24 above every number before it (`state.stores.open_numbers`). What is 
 from the third quarter of that gap, beginning at a random block, so that it meets neither the lost entries' numbers nor
 those of another recovery of the same database. Such a block is leased by the commit that first uses it.
 
-The first lease after a gap begins at an offset that the epoch's random id gives: two machines that recover at the same
-time leave the same gap, and their files can be merged only if their numbers differ.
+Two copies of one home rarely give out the same number: each lease begins at a random offset, and each process leases
+anew before it creates a file in an own DataStore. Open files and queued changes then survive the repair of a fork.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from collective.core.errors import Full, Refused, Unreachable
 from collective.wire import feed_pb2
 
 BLOCK_COUNT = 65_536
-EPOCH_OFFSETS = NUMBER_GAP // 4  # places after a gap at which an epoch's first lease can begin
+LEASE_OFFSETS = NUMBER_GAP // 4  # places at which a lease can begin; 500,000 leases fit
 MAX_UNUSED_BLOCKS = 64  # of one member: 4 million numbers with not one file to show for it
 _OVERLAPPING = "SELECT 1 FROM number_leases WHERE store = ? AND first < ? AND first + count > ?"
 
@@ -38,11 +38,10 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
         store = writer.reader.store(store_id)
         if store.owner != writer.own_domain:
             raise Refused(f"{store.owner} gives out that DataStore's numbers")
-        _check_use(writer, store.store_number, domain)
+        if domain != store.owner:
+            _check_use(writer, store.store_number, domain)
         blocks = min(max(-(-count // BLOCK_COUNT), 1), 16)
-        first = writer.reader.next_number(store.store_number)
-        if was_lost(writer, store.store_number, first - 1) and (head := writer.reader.head(store_id)).epoch_number > 1:
-            first += int.from_bytes(head.epoch_id) % EPOCH_OFFSETS
+        first = writer.reader.next_number(store.store_number) + int.from_bytes(os.urandom(4)) % LEASE_OFFSETS
         if first + blocks * BLOCK_COUNT > MAX_NUMBER:
             raise Full("the DataStore has given out all its inode numbers", "make another DataStore")
         lease = feed_pb2.NumberLease(member_domain=domain, first=first, count=blocks * BLOCK_COUNT)
@@ -83,7 +82,7 @@ def usable_by(writer: FeedWriter, store: DataStore, domain: str) -> list[range]:
 
 
 def was_lost(writer: FeedWriter, store: int, number: int) -> bool:
-    """Whether a number is in the gap that a new epoch left. It is never leased again: a lost entry may have used it."""
+    """Whether a number is in a gap between leases. It is never leased again: a lost entry may have used it."""
     if writer.database.has(_OVERLAPPING, store, number + 1, number):
         return False
     row = writer.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store)
@@ -105,6 +104,7 @@ def is_taken(writer: FeedWriter, store: DataStore, number: int, domain: str) -> 
 
 def add_numbers(writer: FeedWriter, store_id: bytes, numbers: range) -> None:
     """Put numbers that were leased to this home in stock."""
+    writer.stocked_stores.add(store_id)
     writer.database.execute("INSERT INTO number_stock VALUES (?, ?, ?)", store_id, numbers.start, len(numbers))
 
 
@@ -119,6 +119,8 @@ def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | Non
     The stock of an own DataStore fills itself and never runs out, in recovery mode from the gap.
     """
     with writer.database.change():
+        if store_id not in writer.stocked_stores and writer.is_own(store_id):
+            writer.database.execute("DELETE FROM number_stock WHERE feed_id = ?", store_id)
         query = "SELECT first, first + count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"
         if (row := writer.database.row(query, store_id)) is not None:
             writer.database.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", store_id, row[0])

@@ -44,8 +44,8 @@ RECOVERED = "this home was brought back from a backup, or moved to another disk"
 MOVED = "this home was moved"
 REPLACED = "this home was recovered on another machine first, so nothing that is stored here reaches other homes"
 SECOND_COPY_HINT = (
-    "find the second copy of this home and stop it, then start this coordinator again; after a move, it is the old"
-    " machine that has to stop; after a return to a snapshot, the restart is enough"
+    "if a second copy of this home runs, stop it; then start this coordinator again. After a move, it is the old"
+    " machine that has to stop"
 )
 
 
@@ -70,7 +70,11 @@ class Responses:
         """Why changes stay on this machine, if other homes follow a second copy of this home; else ""."""
         if self.is_replaced:
             return REPLACED
-        return f"{FOREIGN}: other homes follow a second copy of it, so changes stay here" if self.stopped else ""
+        return (
+            f"{FOREIGN}: other homes follow a second copy of it, or what it was before a rollback, so changes stay here"
+            if self.stopped
+            else ""
+        )
 
     def note_heads(self, domain: str, heads: Iterable[feed_pb2.FeedHead]) -> None:
         """What a member reported of how far it is."""

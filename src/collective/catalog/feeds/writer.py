@@ -85,6 +85,7 @@ class FeedWriter:
         self.member_responses = rollback_check.Responses()
         self.files_by_member = FileUsage()
         self.earlier_by_member = HistoryUsage()
+        self.stocked_stores: set[bytes] = set()  # of which this process has put inode numbers in stock
         self._announced: dict[bytes, int] = {}
         self._unannounced: dict[bytes, feed_pb2.Position] = {}  # the heads that the open transaction made
         self._unsynced_heads: dict[bytes, feed_pb2.Position] = {}  # committed, and not in the head files yet

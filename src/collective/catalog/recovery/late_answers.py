@@ -20,7 +20,12 @@ def note_unanswered(writer: FeedWriter, domains: Iterable[str]) -> None:
     """Record the members without whose answers an epoch is opened. Inside a change."""
     for domain in domains:
         writer.database.execute("INSERT OR IGNORE INTO unanswered VALUES (?)", domain)
-        writer.database.set_meta(f"deferrals {domain}", MOST_DEFERRED_CALLS)
+        allow_deferrals(writer, domain)
+
+
+def allow_deferrals(writer: FeedWriter, domain: str) -> None:
+    """Let a member's next changes wait for superseded entries, which may create their folders. Inside a change."""
+    writer.database.set_meta(f"deferrals {domain}", MOST_DEFERRED_CALLS)
 
 
 def unanswered(writer: FeedWriter) -> list[str]:
@@ -40,10 +45,15 @@ def deferrals_left(writer: FeedWriter, domain: str) -> int:
 
 def defer_call(writer: FeedWriter, domain: str) -> bool:
     """Whether a member's changes have to wait for entries that are still to be returned or signed again; counts it."""
-    returned = "SELECT 1 FROM abandoned JOIN feeds USING (feed_id) WHERE owner = ? AND NOT replayed LIMIT 1"
-    waits = domain in unanswered(writer) or writer.database.has(returned, writer.own_domain)
+    waits = domain in unanswered(writer) or has_returned_entries(writer)
     writer.database.set_meta(f"deferrals {domain}", max(0, deferrals_left(writer, domain) - 1) if waits else 0)
     return waits
+
+
+def has_returned_entries(writer: FeedWriter) -> bool:
+    """Whether superseded entries of own feeds are still to be signed again."""
+    query = "SELECT 1 FROM abandoned JOIN feeds USING (feed_id) WHERE owner = ? AND NOT replayed LIMIT 1"
+    return writer.database.has(query, writer.own_domain)
 
 
 def note_late_answer(writer: FeedWriter, domain: str) -> None:

@@ -15,9 +15,10 @@ from collective.catalog.feeds.rollback_check import (
     not_responded,
 )
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.recovery.late_answers import note_unanswered, unanswered
+from collective.catalog.recovery.late_answers import allow_deferrals, has_returned_entries, note_unanswered, unanswered
 from collective.catalog.recovery.lost_entries import note_lost_entries
 from collective.catalog.recovery.missing_pages import want_pages
+from collective.catalog.recovery.returned_datastores import undelete_if_used
 from collective.catalog.recovery.returned_rights import note_returned_rights
 from collective.wire import feed_pb2
 
@@ -51,6 +52,8 @@ def open_epochs(writer: FeedWriter) -> bool:
                 note_lost_entries(writer, feed_id)
             open_epoch(writer, feed_id)
         note_unanswered(writer, not_responded(writer))
+        for domain in writer.member_responses.answered if has_returned_entries(writer) else ():
+            allow_deferrals(writer, domain)
         for feed_id in set(writer.unverified_feeds()) - set(own):
             # nothing is signed on it without its definition, whose return makes it unverified again
             writer.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
@@ -59,6 +62,7 @@ def open_epochs(writer: FeedWriter) -> bool:
             if not unanswered(writer):
                 writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():
+        undelete_if_used(writer)
         writer.heads_kept.settle()
         begin_contacts(writer)
     return bool(opening)

@@ -20,6 +20,8 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.commit.inode_numbers import is_leased
+from collective.catalog.commit.outbox import keep_refused
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entry
 from collective.catalog.feeds.rollback_check import note_returned_datastore, rights_refusal
 from collective.catalog.feeds.store_keys import has_lost_a_reader, time_for_keys
@@ -27,7 +29,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.renumbering import branch_of, renumber_operations
-from collective.catalog.recovery.returned_datastores import without_losses
+from collective.catalog.recovery.returned_datastores import undelete, without_losses
 from collective.catalog.recovery.returned_rights import ask_for_review
 from collective.wire import feed_pb2, submit_pb2
 
@@ -96,6 +98,8 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     operations = [
         op for op in encrypted.operations if not op.HasField("forget") and not writer.reader.is_applied(op.id)
     ]
+    if store.is_deleted and any(one.HasField("create") for one in operations):
+        store = undelete(writer, store)
     leases = [lease for lease in encrypted.leases if not is_leased(writer, store, lease)]
     known = partial(writer.reader.has_version, store.feed_id)
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
@@ -112,6 +116,8 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
         for one, outcome in zip(changes, outcomes, strict=True):
             if outcome.outcome not in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 _report_refused(writer, store, one.operation, outcome.reason)
+                if domain == writer.own_domain and content_of(one.operation).size_bytes:
+                    keep_refused(writer, store.feed_id, [(one, outcome)], now=now)  # `pending` names the file
     return True
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from collective.catalog.datastores import check_free
+from collective.catalog.datastores import check_free, rename_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, path_text
@@ -47,10 +47,30 @@ def _path_for(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, stor
         return store.path
     if _is_free(writer, path):
         return path
-    top, slash, rest = path[1:].partition(b"/")
-    kept = store.path if store else marked(b"/" + top, b"-" + definition.feed_id[:4].hex().encode()) + slash + rest
+    kept = store.path if store else _with_id(path, definition.feed_id)
     _report(writer, path, "path", f"it is taken; the DataStore is at {path_text(kept)}")
     return kept
+
+
+def undelete(writer: FeedWriter, store: DataStore) -> DataStore:
+    """Undelete an own DataStore in which another history of this home has stored files."""
+    path = b"/" + store.path.split(b"/", 3)[3]
+    path = path if _is_free(writer, path) else _with_id(path, store.feed_id)
+    _report(writer, path, "deletion", "files were stored there meanwhile; delete it again if they are not needed")
+    return rename_datastore(writer, store.path, path, may_move=True)
+
+
+def undelete_if_used(writer: FeedWriter) -> None:
+    """After a recovery. Only an empty DataStore is deleted, so files in one are another history's."""
+    query = "SELECT 1 FROM links WHERE store = ? LIMIT 1"
+    for store in writer.reader.own_datastores():
+        if store.is_deleted and writer.database.has(query, store.store_number):
+            undelete(writer, store)
+
+
+def _with_id(path: bytes, feed_id: bytes) -> bytes:
+    top, slash, rest = path[1:].partition(b"/")
+    return marked(b"/" + top, b"-" + feed_id[:4].hex().encode()) + slash + rest
 
 
 def _is_free(writer: FeedWriter, path: bytes) -> bool:
