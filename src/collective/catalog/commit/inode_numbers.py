@@ -5,7 +5,7 @@ its number. Numbers that get lost on the way (a mount that dies with some in han
 
 In recovery mode nothing can be leased, and which numbers the lost entries gave out is not known. A new epoch leaves a
 gap of 2^24 above every number before it (`state.stores.open_numbers`). What is created in recovery mode is numbered
-from the third quarter of that gap, beginning at a random block, so that it meets neither the lost entries' numbers nor
+from the third quarter of that gap, beginning at a random block, so that it hardly meets the lost entries' numbers or
 those of another recovery of the same database. Such a block is leased by the commit that first uses it.
 
 Two copies of one home rarely give out the same number: each lease begins at a random offset, and each process leases
@@ -24,7 +24,7 @@ from collective.core.errors import Full, Refused, Unreachable
 from collective.wire import feed_pb2
 
 BLOCK_COUNT = 65_536
-LEASE_OFFSETS = NUMBER_GAP // 4  # places at which a lease can begin; 500,000 leases fit
+LEASE_OFFSETS = NUMBER_GAP // 16  # places at which a lease can begin: some 28 leases fit a gap, 1.8 million in all
 MAX_UNUSED_BLOCKS = 64  # of one member: 4 million numbers with not one file to show for it
 _OVERLAPPING = "SELECT 1 FROM number_leases WHERE store = ? AND first < ? AND first + count > ?"
 

@@ -1,11 +1,11 @@
 """A feed with two signed branches: the evidence, and which branch a home continues on.
 
-    follower:  no fork --a second entry for one place--> found --a later epoch--> collecting --switch--> no fork
-    writer:    no fork --a second entry for one place--> collecting --switch, or its new epoch--> no fork
+    follower:  no fork --a second entry for one place--> found --a later epoch--> outranked --switch--> no fork
+    writer:    no fork --a second entry for one place--> found --switch, or its new epoch--> no fork
 
-A home collects other branches in the table `forks`, and switches when the hashes lead from its chain to an entry that
-outranks its head: one of a later epoch, and at the feed's writer also a later one of the same epoch. So the writer
-opens its next epoch on the longest branch, and all followers switch to that one.
+The writer and an outranked follower collect other branches in the table `forks`. They switch when the hashes lead from
+their chain to an entry that outranks its head: one of a later epoch, and at the writer also a later one of the same
+epoch. So the writer opens its next epoch on the longest branch, and all followers switch to that one.
 """
 
 from __future__ import annotations

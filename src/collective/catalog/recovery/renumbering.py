@@ -1,4 +1,4 @@
-"""New inode numbers for the files of a branch that lost a fork: both branches drew their numbers from one stock.
+"""New inode numbers for the files of a branch that lost a fork, where the winning one has used theirs.
 
 Each returned entry belongs to a branch, the run of returned entries that it continues. A file whose number is taken on
 the chain gets another, and all later operations of its branch follow it there. `inode_detours` has the new numbers,

@@ -20,7 +20,7 @@ APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the newest, and one to recover from until that is copied
 SNAPSHOT_COPIES = 2  # at least: without its snapshot a feed cannot be recovered
 MAX_LAMPORT_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
-NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
+NUMBER_GAP = 1 << 24  # above what a lost tail has usually given out; 65,536 such gaps fit
 _ABSORB = "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)"
 
 
