@@ -155,6 +155,7 @@ PLANTS = {
     "numbers go on where the older copy left them": {
         "collective.catalog.state.stores.NUMBER_GAP": 1,
         "collective.catalog.commit.inode_numbers.LEASE_OFFSETS": 1,
+        "collective.catalog.recovery.renumbering.is_taken": lambda *_: False,
     },
 }
 

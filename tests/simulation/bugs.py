@@ -163,7 +163,7 @@ def _pulls_are_answered_to_anybody(patch: pytest.MonkeyPatch) -> None:
 
 def _a_lost_reader_keeps_the_key(patch: pytest.MonkeyPatch) -> None:
     """No new key begins when somebody loses READ."""
-    patch.setattr(f"{CATALOG}.datastores._has_lost_a_reader", lambda writer, store, now: False)
+    patch.setattr(f"{CATALOG}.feeds.store_keys.has_lost_a_reader", lambda writer, store, now: False)
 
 
 def _writing_is_not_checked_by_the_owner(patch: pytest.MonkeyPatch) -> None:
@@ -281,6 +281,7 @@ def _what_was_taken_back_is_not_handed_over(patch: pytest.MonkeyPatch) -> None:
 def _numbers_go_on_from_the_old_copy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(f"{CATALOG}.state.stores.NUMBER_GAP", 1)
     patch.setattr(f"{CATALOG}.commit.inode_numbers.LEASE_OFFSETS", 1)
+    patch.setattr(f"{CATALOG}.recovery.renumbering.is_taken", lambda *_: False)
 
 
 # ---------------------------------------------------------------- queueing

@@ -118,7 +118,7 @@ class Wire:
             arriving = [one for reply in told for one in self._pass(peer, self._domain, reply)]
             answer = control_pb2.GossipReply(messages=[self._life.read(SignedGossip, one) for one in arriving])
         if isinstance(answer, control_pb2.FollowReply):
-            street.network.entry_bytes += answer.ByteSize()
+            street.network.entry_bytes += 0 if answer.caught_up else answer.ByteSize()
             (answer.feed_id, answer.entries[:]), *_ = street.network.answering([(answer.feed_id, list(answer.entries))])
         return answer.SerializeToString()
 
