@@ -81,3 +81,44 @@ def test_an_import_that_is_killed_goes_on_and_loses_nothing(federation: Federati
     assert not source.exists()
     alice.ok("get", "/films/all", tmp_path / "back", "--quiet")
     assert {path: (tmp_path / "back" / path).read_bytes() for path in contents} == contents
+
+
+@pytest.mark.long
+def test_a_friend_undoes_what_a_program_did_to_a_folder(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/family")
+    alice.ok("datastore", "grant", "/family", "read,write,delete", "bob@media.collective")
+    source, garbage = tmp_path / "source", tmp_path / "garbage"
+    (source / "summer").mkdir(parents=True)
+    contents = {name: os.urandom(100_000) for name in ("overwritten", "renamed", "intact", "summer/removed")}
+    for name, content in contents.items():
+        (source / name).write_bytes(content)
+    garbage.write_bytes(os.urandom(50_000))
+    alice.ok("put", source, "/family/photos", "--quiet")
+    then = datetime.now(UTC).isoformat()
+    alice.ok("mv", "/family/photos/renamed", "/family/photos/renamed.locked")
+    alice.ok("rm", "-r", "/family/photos/summer")
+    for name in ("overwritten", "renamed.locked"):
+        alice.ok("put", garbage, f"/family/photos/{name}", "--quiet")
+
+    damaged = alice.ok("ls", "-R", "/family").out
+    assert bob.ok("restore", "/family", "--at", then, "--dry-run").out.splitlines()[:5] == [
+        "restore  /family/photos/overwritten",
+        "restore  /family/photos/renamed",
+        "restore  /family/photos/summer/",
+        "restore  /family/photos/summer/removed",
+        "keep     /family/photos/renamed.locked",
+    ]
+    assert alice.ok("ls", "-R", "/family").out == damaged
+    assert "Kept 1 file or folder added since" in bob.ok("restore", "/family", "--at", then).out
+    done = bob.ok("restore", "/family", "--at", then, "--delete", "--json").json
+    assert done == {"restored": 0, "later": 1, "delete": True, "dry_run": False}
+    bob.kill()
+    alice.ok("get", "/family/photos", back := tmp_path / "back", "--quiet")
+    assert {str(file.relative_to(back)): file.read_bytes() for file in back.rglob("*") if file.is_file()} == contents
+    assert "renamed.locked" in alice.ok("trash", "list").out
+    assert "some of what was there" in alice.run("restore", "/family", "--at", "31d", "--delete").err

@@ -67,11 +67,14 @@ async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMounts
         timer.cancel()
 
 
-def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> control_pb2.CommitReply:
-    """Make one change of names (a field of CommitRequest). Prints a note if it was kept under another name, or has not
-    reached its owner yet."""
+def commit(
+    home: HomeFolder, *, is_large: bool = False, catch_up: bool = False, **change: Message
+) -> control_pb2.CommitReply:
+    """Make one change of names (a field of CommitRequest); with `catch_up` once this home has the owner's entries.
+    Prints a note if it was kept under another name, or has not reached its owner yet."""
     timeout_seconds = LARGE_CHANGE_SECONDS if is_large else CALL_TIMEOUT_SECONDS
     request = new_commit(**change)
+    request.catch_up = catch_up
     flush = flush_before(request)
     flush.awaits_backlog = True
 

@@ -17,7 +17,7 @@ def flush_before(request: control_pb2.CommitRequest) -> control_pb2.FlushMountsR
     paths = [change.source if kind in ("move_path", "copy_path") else change.path]
     if destination := getattr(change, "destination", b""):  # it may be the folder that takes the source
         paths += [destination, posixpath.join(destination, posixpath.basename(paths[0]))]
-    recursive = kind in ("remove_path", "check_removal", "restore_removed")
+    recursive = kind in ("remove_path", "check_removal", "restore_removed", "restore_at")
     return control_pb2.FlushMountsRequest(paths=paths, owner=change.owner, recursive=recursive)
 
 

@@ -2018,6 +2018,98 @@ class RestoreRemoved(_message.Message):
 Global___RestoreRemoved: _TypeAlias = RestoreRemoved  # noqa: Y015
 
 @_typing.final
+class RestoreAt(_message.Message):
+    """A file or folder as it was at a time, in place or at `destination`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    AT_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    path: _builtins.bytes
+    owner: _builtins.str
+    destination: _builtins.bytes
+    at_milliseconds: _builtins.int
+    """since 1970"""
+    delete: _builtins.bool
+    """also remove what was added since"""
+    dry_run: _builtins.bool
+    """nothing is changed"""
+    def __init__(
+        self,
+        *,
+        path: _builtins.bytes = ...,
+        owner: _builtins.str = ...,
+        destination: _builtins.bytes = ...,
+        at_milliseconds: _builtins.int = ...,
+        delete: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_milliseconds", b"at_milliseconds", "delete", b"delete", "destination", b"destination", "dry_run", b"dry_run", "owner", b"owner", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreAt: _TypeAlias = RestoreAt  # noqa: Y015
+
+@_typing.final
+class CountedPaths(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    @_builtins.property
+    def first(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        first: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountedPaths: _TypeAlias = CountedPaths  # noqa: Y015
+
+@_typing.final
+class RestoreReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESTORED_FIELD_NUMBER: _builtins.int
+    LATER_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def restored(self) -> Global___CountedPaths: ...
+    @_builtins.property
+    def later(self) -> Global___CountedPaths:
+        """added since; a folder counts as one"""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        restored: Global___CountedPaths | None = ...,
+        later: Global___CountedPaths | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["later", b"later", "restored", b"restored"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["later", b"later", "notes", b"notes", "restored", b"restored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreReport: _TypeAlias = RestoreReport  # noqa: Y015
+
+@_typing.final
 class CommitRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2032,6 +2124,7 @@ class CommitRequest(_message.Message):
     PUT_MANY_FIELD_NUMBER: _builtins.int
     RESTORE_REMOVED_FIELD_NUMBER: _builtins.int
     CHECK_REMOVAL_FIELD_NUMBER: _builtins.int
+    RESTORE_AT_FIELD_NUMBER: _builtins.int
     catch_up: _builtins.bool
     """of a put: files that are there already count only once this home has the owner's entries"""
     @_builtins.property
@@ -2058,6 +2151,8 @@ class CommitRequest(_message.Message):
     def check_removal(self) -> Global___RemovePath:
         """nothing is changed: the reply says how many changes it would be, or why it cannot be"""
 
+    @_builtins.property
+    def restore_at(self) -> Global___RestoreAt: ...
     def __init__(
         self,
         *,
@@ -2072,12 +2167,13 @@ class CommitRequest(_message.Message):
         put_many: Global___PutMany | None = ...,
         restore_removed: Global___RestoreRemoved | None = ...,
         check_removal: Global___RemovePath | None = ...,
+        restore_at: Global___RestoreAt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_at", b"restore_at", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_at", b"restore_at", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_file", "remove_path", "move_path", "make_directory", "copy_path", "restore_version", "put_many", "restore_removed", "check_removal"]  # noqa: Y015
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_file", "remove_path", "move_path", "make_directory", "copy_path", "restore_version", "put_many", "restore_removed", "check_removal", "restore_at"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
@@ -2095,6 +2191,7 @@ class CommitReply(_message.Message):
     NOTES_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     REFUSED_BY_MEMBERS_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     level: _builtins.str
@@ -2111,6 +2208,10 @@ class CommitReply(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """conflicts, in words"""
 
+    @_builtins.property
+    def report(self) -> Global___RestoreReport:
+        """of a RestoreAt, unless it was sent again"""
+
     def __init__(
         self,
         *,
@@ -2122,10 +2223,11 @@ class CommitReply(_message.Message):
         notes: _abc.Iterable[_builtins.str] | None = ...,
         changes: _builtins.int = ...,
         refused_by_members: _builtins.bool = ...,
+        report: Global___RestoreReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "notes", b"notes", "position", b"position", "refused_by_members", b"refused_by_members", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "notes", b"notes", "position", b"position", "refused_by_members", b"refused_by_members", "report", b"report", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,6 +27,7 @@ class PastNames:
         """`last_seq`: the last entry of that time. Without it nothing is undone, which gives the latest names."""
         self._read_seq = last_seq
         self.later_folders: set[int] = set()
+        self.last_forgotten = 0  # contents that ended up to this change may have been deleted for good since
         self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
         self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
         self._gained: dict[int, set[tuple[int, bytes]]] = {}  # by inode
@@ -69,6 +70,7 @@ class PastNames:
             self._gained.setdefault(number, set()).update(places)
         self._lost_links.update(newer._lost_links)
         self.later_folders |= newer.later_folders
+        self.last_forgotten = max(self.last_forgotten, newer.last_forgotten)
         return len(self._lost_links) <= MOST_INODES
 
     def _read(self, reader: Reader, store: DataStore, feed: int, newest_first: range) -> bool:
@@ -97,6 +99,8 @@ class PastNames:
                     self.later_folders.add(new.inode)
                 else:
                     del self._gained[new.inode]
+            case "forget":
+                self.last_forgotten = max([self.last_forgotten, *operation.forget.up_to_changes])
             case "link":
                 self._gain(operation.link.parent, operation.link.name, operation.link.inode)
             case "unlink" if is_in_trash:  # a queued rename's `replaced_inode` may have left the name before

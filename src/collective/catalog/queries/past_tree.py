@@ -30,6 +30,7 @@ FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes
 FILE_MODE = stat.S_IFREG | 0o644
 LATER_NAMES = "that path is newer: this is what was renamed or moved there, as it was at that time"
 UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
+FORGOTTEN = "has lost removed or overwritten files for good since: some of what was there may be missing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
 AND_BELOW = (
@@ -118,9 +119,7 @@ class PastTree:
         path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
         for inner in tree.namespace.roots.values():
             if path_covers(path, shown := tree.shown_path(inner)) and self._last_change(inner) >= CHANGES_PER_SEQ:
-                note = f"the DataStore {path_text(shown)} may be left out: ask for it by that path"
-                if note not in self.notes:
-                    self.notes.append(note)
+                self._note(f"the DataStore {path_text(shown)} may be left out: ask for it by that path")
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -229,7 +228,14 @@ class PastTree:
         if not self._past_names[store.feed_id].catch_up(self._reader, store):
             self._past_names[store.feed_id] = PastNames()
             self.notes.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
-        return self._past_names[store.feed_id]
+        names = self._past_names[store.feed_id]
+        if names.last_forgotten > self._last_change(store):
+            self._note(f"{path_text(store.path)} {FORGOTTEN}")
+        return names
+
+    def _note(self, text: str) -> None:
+        if text not in self.notes:
+            self.notes.append(text)
 
     def _existed_then(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
         """Those of a folder's present nodes that existed then, by name."""

@@ -30,8 +30,13 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     parent, existing = plan.existing(request.path, names)
     if existing.is_directory and not request.recursive and plan.tree.list(existing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")
-    found = Spool(plan.changes.folder, [(parent, names[-1], existing.number)])
-    folders = [existing] if existing.is_directory else []
+    yield from remove_tree(plan, parent, names[-1], existing)
+
+
+def remove_tree(plan: Planner, top_parent: int, top_name: bytes, top: Node) -> Iterator[None]:
+    """Unlink a name and everything below it. Raises: Conflict, Refused."""
+    found = Spool(plan.changes.folder, [(top_parent, top_name, top.number)])
+    folders = [top] if top.is_directory else []
     kept = KeptFiles(plan.writer.reader, plan.store, plan.now) if plan.store.limits.append_only else None
     while folders:
         folder = folders.pop()

@@ -26,7 +26,7 @@ from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
 from collective.core.spool import Spool
-from collective.wire import feed_pb2, submit_pb2
+from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 DIRECTORY_MODE = stat.S_IFDIR | 0o755
 PAGE_NAMES = 256  # planned in one go: 20 to 60 ms, during which no other request changes the catalogue
@@ -40,6 +40,7 @@ class Plan:
     store: DataStore
     changes: Sequence[submit_pb2.StagedOperation] = ()
     copied_xattrs: int = 0
+    report: control_pb2.RestoreReport | None = None
 
     @property
     def count(self) -> int:
@@ -91,6 +92,7 @@ class Planner:
         self._take_count = 1  # next time
         self._copied_xattrs = 0
         self.content_bytes = 0  # of all operations so far
+        self.report: control_pb2.RestoreReport | None = None
 
     def plan(self) -> Plan:
         """The collected operations. The last one, which was asked for, carries the request's id."""
@@ -98,7 +100,7 @@ class Planner:
             add_numbers(self.writer, self.store.feed_id, self._numbers)
         if self.changes:
             self.changes[-1].operation.id.random = self._random
-        return Plan(self.store, self.changes, self._copied_xattrs)
+        return Plan(self.store, self.changes, self._copied_xattrs, self.report)
 
     def add(self, **change: object) -> submit_pb2.StagedOperation:
         """One more operation."""

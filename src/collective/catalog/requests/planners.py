@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.requests import path_changes, puts, removed, versions
+from collective.catalog.requests import path_changes, puts, removed, restore_at, versions
 from collective.catalog.requests.planner import Plan, Planner, locate
 from collective.wire import control_pb2, feed_pb2
 
@@ -19,6 +19,7 @@ PathChange = (
     | control_pb2.CopyPath
     | control_pb2.RestoreVersion
     | control_pb2.RestoreRemoved
+    | control_pb2.RestoreAt
 )
 # Each takes the planner, the names of the request's path inside its DataStore, and the request. Generators plan in
 # steps, the others at once.
@@ -31,6 +32,7 @@ _PLANNERS: dict[type, Callable[[Planner, list[bytes], Any], Iterator[None] | Non
     control_pb2.RemovePath: path_changes.plan_remove,
     control_pb2.CopyPath: path_changes.plan_copy,
     control_pb2.RestoreRemoved: removed.plan_restore_removed,
+    control_pb2.RestoreAt: restore_at.plan_restore_at,
 }
 
 

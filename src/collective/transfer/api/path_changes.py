@@ -143,15 +143,14 @@ class PathChangeService:
             return reply
         required = bool(files_of(request)) and self.submit.commits(store)
         is_flushed = await self._flush(flush_before(request), required=required)
-        if request.HasField("check_removal"):
-            planned = await self._plan(request, actor)
-            return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
-        if request.WhichOneof("change") in ("restore_version", "restore_removed"):
+        if request.WhichOneof("change") in ("restore_version", "restore_removed", "restore_at"):
             # what was removed or overwritten can be restored only when the owner's entry about it is here
             await self.catalog.notifier.wait_until(
                 lambda: not outbox.awaits_entry(self.catalog.writer, store.feed_id), ENTRY_SECONDS
             )
         await self.numbers.fill(store)
+        if request.HasField("check_removal") or request.restore_at.dry_run:
+            return _planned_reply(request, await self._plan(request, actor))
         behind = "" if store.owner == self.own_address.domain else BEHIND
         for attempt in range(TRIES):
             try:
@@ -221,8 +220,7 @@ class PathChangeService:
         """Commit to an own DataStore. Raises: _NothingDone when none of the plan's operations fits any more."""
         plan = await self._plan(request, actor)
         is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
-        reply = _reply(request, plan.store)
-        reply.changes = plan.count
+        reply = _planned_reply(request, plan)
         await self._submit_parts(plan, _parts(plan), reply)
         if not plan.changes:  # all that was asked is there already
             reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
@@ -238,13 +236,11 @@ class PathChangeService:
 
         Raises: _NothingDone.
         """
-        reply = _reply(request, store)
         may_be_behind = request.catch_up and not await self._sync_now(store)
         async with self._plan_locks.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = not is_flushed or outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
-            reply.changes = plan.count
-            left = _parts(plan)
+            reply, left = _planned_reply(request, plan), _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
                     await self._submit_parts(plan, left, reply)
@@ -423,6 +419,12 @@ def _reply(
 ) -> control_pb2.CommitReply:
     version_id = request.put_file.content.version_id
     return control_pb2.CommitReply(store_id=store.feed_id, version_id=version_id, level=LEVEL_LOCAL, position=position)
+
+
+def _planned_reply(request: control_pb2.CommitRequest, plan: Plan) -> control_pb2.CommitReply:
+    reply = _reply(request, plan.store)
+    reply.MergeFrom(control_pb2.CommitReply(changes=plan.count, report=plan.report))
+    return reply
 
 
 def _parts(plan: Plan) -> deque[slice]:

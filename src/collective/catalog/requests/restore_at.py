@@ -1,0 +1,172 @@
+"""`restore --at`: makes a file or folder as it was at an earlier time. Contents are shared, so no data is transferred.
+
+It compares the two trees path by path and changes nothing outside the folder: a file that was moved since comes back as
+a copy. Files that are as they were stay untouched, so a repeated request continues one that was interrupted.
+"""
+
+from __future__ import annotations
+
+import heapq
+import stat
+from collections.abc import Iterator
+from itertools import chain, groupby
+from operator import itemgetter
+from typing import NamedTuple
+
+from collective.catalog.models import Node, folder_entries
+from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.requests.packed_map import PackedMap
+from collective.catalog.requests.path_changes import copy_node, remove_tree
+from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate
+from collective.core.errors import Conflict, Refused
+from collective.core.spool import Spool
+from collective.wire import control_pb2, feed_pb2
+
+MAX_LISTED = 10_000  # paths of each kind in the report of a dry run
+_NO_DELETION = "restore without --delete; --dry-run lists what was added since"
+
+
+class _Pair(NamedTuple):
+    """What a path inside the DataStore had then, and what it has now."""
+
+    names: list[bytes]
+    then: Node | None
+    now: Node | None
+
+
+def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.RestoreAt) -> Iterator[None]:
+    """Raises: NotFound (nothing was there then), Conflict, Refused (`delete` while that time's tree is in doubt)."""
+    restore = _Restore(plan, request)
+    then = restore.past.resolve(request.path, request.owner or None)
+    plan.same_store(request.path, then)
+    if request.destination:
+        target, to_names = locate(plan.writer, request.destination, request.owner)
+        if target.feed_id != plan.store.feed_id:
+            raise Conflict("files are restored within their DataStore", "restore them there and copy them")
+        names = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
+    now = plan.tree.find(b"/".join([plan.store.path, *names]), plan.store.owner)
+    if now is not None and now.is_directory and not then.is_directory and (request.destination or not names):
+        raise Conflict(f"{plan.shown(names)} is a folder", "end the address with a slash to restore into it")
+    yield from restore.compare(_Pair(names, then, now))
+    if request.delete and restore.report.later.count and restore.past.notes:
+        raise Refused(f"which files were added since is not certain: {restore.past.notes[0]}", _NO_DELETION)
+    restore.report.notes.extend(restore.past.notes)
+    yield from restore.bring_back()
+    plan.report = restore.report
+
+
+class _Restore:
+    """Removals are planned first, since they free quota for what comes back."""
+
+    def __init__(self, plan: Planner, request: control_pb2.RestoreAt) -> None:
+        self._plan, self._request = plan, request
+        self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000)
+        self.report = control_pb2.RestoreReport()
+        self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
+        self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
+        self._lost_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
+        self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
+        self._taken: PackedMap[int] = PackedMap()  # files that have hard links: present number -> old number
+
+    def compare(self, top: _Pair) -> Iterator[None]:
+        """Collect the differences, and plan the removals."""
+        waiting = [iter([top])]
+        while waiting:
+            for count, pair in enumerate(waiting.pop()):
+                if count % PAGE_NAMES == 0:
+                    yield
+                names, then, now = pair
+                if any(node and node.store_id != self._plan.store.feed_id for node in (then, now)):
+                    self.report.notes.append(f"{self._plan.shown(names)} leads to another DataStore, and is left out")
+                    continue
+                if now is not None and (then is None or (now.is_directory and not then.is_directory)):
+                    self._count(self.report.later, names, now)
+                    if not self._request.delete:
+                        if then is not None:
+                            self.report.notes.append(f"{self._plan.shown(names)} is a folder now, and stays")
+                        continue
+                    yield from remove_tree(self._plan, self._plan.directory(names[:-1], make=False), names[-1], now)
+                    pair = pair._replace(now=None)
+                if then is not None:
+                    self._collect(pair, then)
+                    if then.is_directory:
+                        waiting.append(self._children(pair.names, then, pair.now))
+
+    def _children(self, names: list[bytes], then: Node, now: Node | None) -> Iterator[_Pair]:
+        earlier = ((name, "then", node) for name, node in folder_entries(self.past.list, then.ino))
+        present = folder_entries(self._plan.tree.list, now.ino) if now is not None and now.is_directory else ()
+        both = heapq.merge(earlier, ((name, "now", node) for name, node in present), key=itemgetter(0))
+        for name, found in groupby(both, itemgetter(0)):
+            nodes = {when: node for _, when, node in found}
+            yield _Pair([*names, name], nodes.get("then"), nodes.get("now"))
+
+    def _collect(self, pair: _Pair, then: Node) -> None:
+        now = pair.now
+        if _has_links(then) and (now is None or now.number != then.number):
+            self._lost_links.extend([pair])
+        elif now is None or _has_links(then) or _has_links(now) or not self._is_unchanged(then, now):
+            self._pairs.extend([pair])
+
+    def bring_back(self) -> Iterator[None]:
+        for count, (names, then, now) in enumerate(chain(self._pairs, self._lost_links)):
+            assert then is not None
+            if count % PAGE_NAMES == 0:
+                yield
+            planned = len(self._plan.changes)
+            with self._plan.writer.database.change():
+                number = self._bring(names, then, now)
+            if _has_links(then):
+                self._linked[then.number] = number
+            if len(self._plan.changes) > planned:
+                self._count(self.report.restored, names, then)
+
+    def _bring(self, names: list[bytes], then: Node, now: Node | None) -> int:
+        """Give a path what it had; returns the number of the inode that is there afterwards."""
+        plan, linked = self._plan, self._linked.get(then.number)
+        if now is not None and (now.number == linked or (linked is None and self._reuse(then, now))):
+            return now.number
+        parent = plan.restored_directory(names[:-1])
+        if now is not None:
+            plan.unlink(feed_pb2.Unlink(parent=parent, name=names[-1], inode=now.number))
+        if linked is not None:
+            plan.link(linked, parent, names[-1])
+            return linked
+        content = self.past.content(then).to_content() if stat.S_ISREG(then.mode) else None
+        return copy_node(plan, then, parent, names[-1], content)
+
+    def _reuse(self, then: Node, now: Node) -> bool:
+        """Make the present inode as the earlier one was. False if it cannot be, or other files would change with it."""
+        plan, is_same_inode = self._plan, now.number == then.number
+        if self._taken.get(now.number) not in (None, then.number):
+            return False
+        if not self._is_unchanged(then, now):
+            is_shared = _has_links(now) and (not is_same_inode or bool(self._request.destination))
+            if is_shared or not (stat.S_ISREG(then.mode) and stat.S_ISREG(now.mode)):
+                return False
+            if (then.mode, then.uid, then.gid) != (now.mode, now.uid, now.gid):  # first: the content may be private
+                change = feed_pb2.SetAttributes(inode=now.number, mode=then.mode, uid=then.uid, gid=then.gid)
+                plan.add(set_attributes=change, expectations=[plan.expected_content(now)])
+            plan.set_content(now, self.past.content(then).to_content(), then.mtime_ns)
+            if not is_same_inode:
+                plan.copy_xattrs(then.ino, now.number)
+        if _has_links(now):
+            self._taken[now.number] = then.number
+        return True
+
+    def _is_unchanged(self, then: Node, now: Node) -> bool:
+        if stat.S_IFMT(then.mode) != stat.S_IFMT(now.mode):
+            return False
+        if not stat.S_ISREG(then.mode):
+            return then.symlink_target == now.symlink_target
+        if (then.version_id, then.size_bytes, then.mtime_ns) != (now.version_id, now.size_bytes, now.mtime_ns):
+            return False
+        return bool(then.version_id) or self.past.content(then) == self._plan.tree.content(now)
+
+    def _count(self, paths: control_pb2.CountedPaths, names: list[bytes], node: Node) -> None:
+        paths.count += 1
+        if self._request.dry_run and len(paths.first) < MAX_LISTED:
+            paths.first.append(b"/".join([self._shown_top, *names]) + b"/" * node.is_directory)
+
+
+def _has_links(node: Node) -> bool:
+    return node.link_count > 1 and not node.is_directory
