@@ -106,3 +106,21 @@ def test_servers_are_told_of_a_new_film(federation: Federation, server: Server, 
     assert not server.told("/library/sections/2/refresh")
     ((_, _, _, told),) = server.told("/hook")
     assert told == {"folders": [str(place / folder) for folder in folders]}
+
+
+def test_status_says_while_a_server_cannot_be_told(federation: Federation, server: Server, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    config = json.loads((alice.path / "config.json").read_text())
+    url, token = f"http://127.0.0.1:{server.server_port}", tmp_path / "token"
+    config["notify"] = [{"type": "jellyfin", "url": url, "token_file": str(token)}]
+    (alice.path / "config.json").write_text(json.dumps(config))
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("mount", tmp_path / "library", "--read-only")
+    alice.ok("mkdir", "/media/films")
+    line = f"jellyfin has not been told of new files: {token} cannot be read"
+    wait_for(lambda: line in alice.ok("status").out, "status to name the token")
+    token.write_text("SECRET\n")
+    alice.ok("mkdir", "/media/series")
+    wait_for(lambda: "jellyfin" not in alice.ok("status").out, "the line to go")
+    assert server.told("/Library/Media/Updated")

@@ -42,6 +42,7 @@ class MediaServers:
     settings: MountSettings
     open_reader: Callable[[], Reader]
     observer: Observer
+    failures: dict[tuple[str, str], str] = field(default_factory=dict)  # by type and URL; written on the thread
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def changed(self) -> None:
@@ -99,7 +100,10 @@ class MediaServers:
             tell(server, paths)
         except CollectiveError as error:
             self.observer.warning("notify.failed", server=server.type, reason=error.message, hint=error.hint)
+            reason = "; ".join(filter(None, [error.message, error.hint]))
+            self.failures[server.type, server.url] = f"{server.type} has not been told of new files: {reason}"
             return folders
+        self.failures.pop((server.type, server.url), None)
         self.observer.info("notify.told", server=server.type, folders=len(paths))
         return set()
 

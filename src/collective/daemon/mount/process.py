@@ -78,6 +78,7 @@ class _Parts:
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
+    media: MediaServers | None = None
     pauses: IdleBackoff = field(default_factory=IdleBackoff)  # of background work, until a program reads or writes
 
 
@@ -170,6 +171,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
 
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
+    parts.media = media
     names, preparation = _shown(side, settings, stack)
     space = ReadOnlySpace(side.reader, parts.clock).get if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
@@ -318,6 +320,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "paths": parts.side.data_paths(),
         "pending": writer.journal.unsettled_count if writer is not None else 0,
         "trouble": writer.trouble if writer is not None else "",
+        "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),
     }
 
