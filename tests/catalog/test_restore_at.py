@@ -158,14 +158,53 @@ def test_delete_is_refused_once_contents_of_that_time_are_gone(federation: TestF
     """The file would look as if it had been added since."""
     put(alice, b"/m/in/thesis", b"draft")
     at = moment(federation)
-    put(alice, b"/m/in/thesis", b"final")
     store, inode = alice.reader.datastores()[0], alice.reader.tree.resolve(b"/m/in/thesis").number
+    put(alice, b"/m/in/saved", b"final")
+    put(alice, b"/m/in/later")
+    change(alice, control_pb2.MovePath(source=b"/m/in/saved", destination=b"/m/in/thesis"))
     forget = feed_pb2.Forget(inodes=[inode], up_to_changes=[alice.reader.head(store.feed_id).seq * 1024])
     alice.writer.append_store(store.feed_id, operations=[feed_pb2.TreeOperation(forget=forget)])
     with pytest.raises(Refused, match="for good since"):
         restore(alice, at, delete=True)
     assert "may be missing" in restore(alice, at).notes[0]
-    assert list(contents(alice)) == [b"/thesis"]
+    assert list(contents(alice)) == [b"/later", b"/thesis"]
+
+
+def write(alice: Catalog, path: bytes, data: bytes, *, is_open: bool) -> None:
+    content, inode = feed_pb2.Content(size_bytes=len(data), inline=data), alice.reader.tree.resolve(path).number
+    operation = feed_pb2.SetContent(inode=inode, content=content, provisional=is_open)
+    alice.writer.append_store(
+        alice.reader.datastores()[0].feed_id, operations=[feed_pb2.TreeOperation(set_content=operation)]
+    )
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_file_that_was_open_then_is_not_taken_for_new(
+    federation: TestFederation, alice: Catalog, is_replaced: bool
+) -> None:
+    put(alice, b"/m/in/photos.db", b"created")
+    write(alice, b"/m/in/photos.db", b"in use", is_open=True)
+    at = moment(federation)
+    write(alice, b"/m/in/photos.db", b"closed", is_open=False)
+    if is_replaced:
+        put(alice, b"/m/in/new", b"vacuumed")
+        change(alice, control_pb2.MovePath(source=b"/m/in/new", destination=b"/m/in/photos.db"))
+    before = contents(alice)
+    assert restore(alice, at, delete=True).notes[0].startswith("1 file left out, such as photos.db")
+    assert contents(alice) == before
+
+
+def test_a_file_that_is_open_now_stays_since_no_version_would_keep_it(
+    federation: TestFederation, alice: Catalog
+) -> None:
+    put(alice, b"/m/in/log", b"old")
+    at = moment(federation)
+    put(alice, b"/m/in/later", b"")
+    for path in (b"/m/in/log", b"/m/in/later"):
+        write(alice, path, b"in use", is_open=True)
+    before = contents(alice)
+    assert restore(alice, at, delete=True).notes[0].startswith("2 files open for writing")
+    assert contents(alice) == before
 
 
 def test_a_nested_datastore_is_left_out_and_named(federation: TestFederation, alice: Catalog) -> None:

@@ -8,13 +8,14 @@ import json
 import os
 import pty
 import threading
+import time
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 from support.clocks import ManualClock
 
-from collective.cli.logs import logs
+from collective.cli.logs import TIME_FORMAT, logs
 from collective.cli.main import collective
 from collective.core.errors import Misconfigured
 from collective.daemon import log_files
@@ -95,7 +96,7 @@ def test_threads_that_log_at_the_cut_touch_no_other_file(tmp_path: Path, monkeyp
 def test_levels_processes_and_times_choose(tmp_path: Path) -> None:
     """And what others named cannot steer the terminal."""
     old = {"time": "2020-01-01T00:00:00Z", "event": "gossip.member", "member": "\x1b[2Jbob"}
-    new = {"time": "2199-01-01T00:00:00Z", "event": "repair.failed", "reason": "a\nb"}
+    new = {"time": time.strftime(TIME_FORMAT, time.gmtime()), "event": "repair.failed", "reason": "a\nb"}
     (tmp_path / "coordinator.log").write_text(f"{json.dumps(old)}\nready: here\n{json.dumps(new)}\n")
     (tmp_path / "node.log").write_text("Traceback (most recent call last):\n")
     assert len(shown(tmp_path)) == 4
@@ -202,3 +203,13 @@ def test_a_file_that_a_log_links_to_keeps_its_owner(tmp_path: Path) -> None:
     (tmp_path / "node.log").symlink_to("elsewhere")
     LogFile(tmp_path / "node.log", io.StringIO())
     assert (tmp_path / "elsewhere").stat().st_uid == 0
+
+
+def test_lines_of_a_clock_that_was_ahead_are_not_the_newest(tmp_path: Path) -> None:
+    with (tmp_path / "coordinator.log").open("a") as log:
+        log.write(json.dumps({"time": "2999-01-01T00:00:00Z", "level": "info", "event": "ahead"}) + "\n")
+        log.flush()
+        LogObserver(log).info("present")
+    assert "present" in shown(tmp_path, "-n", "1")[0]
+    assert len(shown(tmp_path)) == 2
+    assert len(shown(tmp_path, "--since", "1m")) == 1

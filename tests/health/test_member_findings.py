@@ -27,7 +27,9 @@ def certificates(ahead_seconds: dict[str, float], left_seconds: float = 1000 * D
     nothing, clock = cast(Any, None), ManualClock()
     writer = SimpleNamespace(writes=lambda kind, owner: False)
     catalog = cast(Any, SimpleNamespace(reader=reader(), own_domain=ALICE, writer=writer, clock=clock))
-    credentials = cast(Any, SimpleNamespace(ends=lambda: {"root-ca": clock.wall() + left_seconds}))
+    credentials = cast(
+        Any, SimpleNamespace(ends=lambda: {"root-ca": clock.wall() + left_seconds}, count=lambda now: True)
+    )
     return Certificates(Path(), catalog, credentials, nothing, ahead_seconds)
 
 
@@ -44,6 +46,14 @@ def test_the_clock_is_named() -> None:
     assert ahead.kind == behind.kind == "clock"
     assert f"80 days ahead of that of {ALICE}" in ahead.message
     assert f"2 hours behind that of {BOB}" in behind.message
+
+
+def test_a_clock_before_the_certificates_is_named_without_another_home() -> None:
+    alone = certificates({})
+    alone.credentials.count = lambda now: False
+    (found,) = alone.findings()
+    assert (found.kind, found.severity) == ("clock", "error")
+    assert "2023-11-14" in found.message
 
 
 def test_a_deputy_is_called_when_the_home_that_admits_members_is_gone() -> None:

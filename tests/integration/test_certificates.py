@@ -239,3 +239,22 @@ def test_a_home_that_can_dial_nobody_is_brought_its_certificates(federation: Fed
         alice.start()
         started.result()
     federation.connected(90)
+
+
+@pytest.mark.long
+def test_status_names_a_clock_that_is_behind_while_the_homes_are_connected(
+    federation: Federation, tmp_path: Path
+) -> None:
+    """Grants that have ended count again there."""
+    clock = tmp_path / "clock"
+    clock.write_text("+0")
+    alice = federation.found("alice", prefix=following(clock))
+    bob = federation.join("bob")
+    clock.write_text("-3d")
+    alice.start()
+    bob.start()
+    federation.connected()
+    wait_for(lambda: "clock is 3 days behind that of bob" in alice.ok("status").out, "alice's warning")
+    assert "clock is 3 days ahead of that of alice" in bob.ok("status").out
+    clock.write_text("+0")
+    wait_for(lambda: "clock" not in alice.ok("status").out.splitlines()[0], "the warning to end", 60)

@@ -11,6 +11,7 @@ from collective.cli.arguments import LET_SOMEBODY_IN, current_home
 from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
+from collective.core.sizes import format_span
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
@@ -82,7 +83,8 @@ def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:
         ahead = answer.clock_ahead_milliseconds / 1000
         if not answer.reason and abs(ahead) > CLOCK_SECONDS + answer.took_milliseconds / 1000:
             how = "ahead of" if ahead > 0 else "behind"
-            message = f"this machine's is {abs(ahead):.0f} s {how} {answer.member}'s"
+            span = format_span(abs(ahead)) if abs(ahead) >= 600 else f"{abs(ahead):.0f} s"
+            message = f"this machine's is {span} {how} {answer.member}'s"
             yield Check("clock", "warning", message, "set the wrong one: sudo timedatectl set-ntp true")
 
 

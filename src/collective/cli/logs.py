@@ -14,6 +14,7 @@ from collective.core.sizes import parse_duration
 from collective.daemon.log_files import LEVELS, PROCESSES, TIME_FORMAT, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
 
+CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
 FOLLOW_SECONDS = 0.5
 COLOURS = {"error": "red", "warning": "yellow"}
 
@@ -58,7 +59,10 @@ def logs(
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest
 
     found = [logged for tail in tails for part in (tail.earlier(), tail.new()) for logged in part if wanted(logged)]
-    found.sort(key=lambda logged: logged.time)  # stable: lines of one second keep their order
+    # Lines that are dated in the future were written before the clock was set back.
+    latest = time.strftime(TIME_FORMAT, time.gmtime(SystemClock().wall() + CLOCK_STEP_SECONDS))
+    found = [logged for logged in found if logged.time <= latest or not since]
+    found.sort(key=lambda logged: (logged.time <= latest, logged.time))  # stable: lines of one second keep their order
     for logged in found[max(0, len(found) - lines) :]:
         _show(logged)
     while follow:

@@ -130,7 +130,8 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
         request.up_to.extend(emptied.up_to)
-        question = f"Give up {format_count(emptied.contents, 'file')} ({format_size(emptied.size_bytes)}) for good?"
+        what = f"{format_count(emptied.contents, 'file')} ({format_size(emptied.size_bytes)})"
+        question = f"Give up {what} for good{', also the earlier versions of files that still exist' * versions}?"
         if emptied.contents and not confirmed(question):
             raise Refused("nothing was deleted: it could not be brought back", "if that is what you want, add --yes")
     request.dry_run = dry_run

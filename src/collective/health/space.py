@@ -110,7 +110,8 @@ class ReturningSpace:
                     "warning",
                     f"removed files and earlier versions in {path} take {format_size(size_bytes)}; beyond its quota of"
                     f" {format_size(quota)} they leave less room for files",
-                    f"collective trash empty {shlex.quote(path)} --versions gives them up",
+                    f"raise it: collective datastore set {shlex.quote(path)} --quota SIZE; or delete them for good,"
+                    f" if none is needed: collective trash empty {shlex.quote(path)} --versions",
                     "quota-spent",
                     path,
                 )

@@ -832,12 +832,15 @@ class PingReply(_message.Message):
     SEEN_ADDRESS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     COPIES_UNCHECKED_FIELD_NUMBER: _builtins.int
+    WALL_MILLISECONDS_FIELD_NUMBER: _builtins.int
     payload: _builtins.bytes
     federated_address: _builtins.str
     seen_address: _builtins.str
     """the IP address that the caller's connection comes from"""
     copies_unchecked: _builtins.bool
     """what the called states to hold is not compared with its nodes, or one is silent"""
+    wall_milliseconds: _builtins.int
+    """the called home's clock"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLocation]:
         """of the called; readers connect before they read"""
@@ -850,10 +853,11 @@ class PingReply(_message.Message):
         seen_address: _builtins.str = ...,
         nodes: _abc.Iterable[Global___NodeLocation] | None = ...,
         copies_unchecked: _builtins.bool = ...,
+        wall_milliseconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_unchecked", b"copies_unchecked", "federated_address", b"federated_address", "nodes", b"nodes", "payload", b"payload", "seen_address", b"seen_address"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_unchecked", b"copies_unchecked", "federated_address", b"federated_address", "nodes", b"nodes", "payload", b"payload", "seen_address", b"seen_address", "wall_milliseconds", b"wall_milliseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

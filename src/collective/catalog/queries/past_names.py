@@ -27,6 +27,7 @@ class PastNames:
         """`last_seq`: the last entry of that time. Without it nothing is undone, which gives the latest names."""
         self._read_seq = last_seq
         self.later_folders: set[int] = set()
+        self.rewritten: set[int] = set()  # files that existed then, and were written to since
         self.last_forgotten = 0  # contents that ended up to this change may have been deleted for good since
         self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
         self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
@@ -57,7 +58,7 @@ class PastNames:
         if feed.dropped_seq and self._read_seq <= feed.dropped_seq:
             return False
         seqs, self._read_seq = range(feed.opened_seq, self._read_seq, -1), feed.opened_seq
-        if not (self.lost or self._gained):
+        if not (self.lost or self._gained or self.rewritten):
             return self._read(reader, store, feed.id, seqs)
         newer = PastNames()
         if not newer._read(reader, store, feed.id, seqs):
@@ -70,6 +71,7 @@ class PastNames:
             self._gained.setdefault(number, set()).update(places)
         self._lost_links.update(newer._lost_links)
         self.later_folders |= newer.later_folders
+        self.rewritten |= newer.rewritten
         self.last_forgotten = max(self.last_forgotten, newer.last_forgotten)
         return len(self._lost_links) <= MOST_INODES
 
@@ -95,10 +97,13 @@ class PastNames:
                 new = operation.create
                 self._gain(new.parent, new.name, new.inode)
                 del self._lost_links[new.inode]
+                self.rewritten.discard(new.inode)
                 if stat.S_ISDIR(new.mode):
                     self.later_folders.add(new.inode)
                 else:
                     del self._gained[new.inode]
+            case "set_content":
+                self.rewritten.add(bounded(operation.set_content.inode))
             case "forget":
                 self.last_forgotten = max([self.last_forgotten, *operation.forget.up_to_changes])
             case "link":

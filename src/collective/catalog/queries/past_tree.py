@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import json
+import math
 import stat
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -24,6 +25,7 @@ from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import NotFound
+from collective.core.sizes import format_count
 from collective.wire import feed_pb2
 
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
@@ -31,6 +33,7 @@ FILE_MODE = stat.S_IFREG | 0o644
 LATER_NAMES = "that path is newer: this is what was renamed or moved there, as it was at that time"
 UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
 FORGOTTEN = "has lost removed or overwritten files for good since: some of what was there may be missing"
+NOT_KEPT = "the content of that time is not kept, as when a file was new and empty, or open for writing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
 AND_BELOW = (
@@ -45,17 +48,29 @@ _FOLDER_ROW = feed_pb2.Content(removed=feed_pb2.InodeAttributes(mode=FOLDER_MODE
 class PastTree:
     """What `resolve`, `list`, `content` and `xattrs` of a reader answered at a time, in nanoseconds since 1970.
 
-    `store_id` and `last_change` instead: one DataStore as that change left it.
+    `now` in seconds since 1970 tells which dates are surely wrong. `store_id` and `last_change` instead of a time: one
+    DataStore as that change left it.
     """
 
-    def __init__(self, reader: Reader, at_ns: int, *, store_id: bytes = b"", last_change: int = 0) -> None:
+    def __init__(
+        self, reader: Reader, at_ns: int, now: float = math.inf, *, store_id: bytes = b"", last_change: int = 0
+    ) -> None:
         self._reader = reader
-        self._at_ns = at_ns
+        self._at_ns, self._now_ns = at_ns, now * 1e9
         self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
         self._past_names: dict[bytes, PastNames] = {}  # by DataStore
         self._parents: dict[int, int] = {}  # by ino: where each folder was last listed
-        self.notes: builtins.list[str] = []  # why the answers so far may differ from what was there
+        self.doubts: builtins.list[str] = []  # why the answers so far may differ from what was there
+        self.left_out: set[tuple[int, bytes]] = set()  # (folder's ino, name) of files whose content then is not kept
+
+    @property
+    def notes(self) -> builtins.list[str]:
+        """For the user, about the answers so far."""
+        if not self.left_out:
+            return self.doubts
+        files, name = format_count(len(self.left_out), "file"), path_text(min(self.left_out)[1])
+        return [*self.doubts, f"{files} left out, such as {name}: {NOT_KEPT}"]
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
         """A path that only later renames have made is accepted, with a note. Raises: NotFound, Refused."""
@@ -71,7 +86,7 @@ class PastTree:
             if node := self._below(store, top, rest, names):
                 return node
             if node := self._below(store, top, rest, names, PastNames()):
-                self.notes.append(LATER_NAMES)
+                self.doubts.append(LATER_NAMES)
                 return node
         raise NotFound(f"there was no {path_text(path)} at that time", "; ".join(self.notes))
 
@@ -187,6 +202,7 @@ class PastTree:
             if name <= high and not (node.store_id == store.feed_id and names.is_later(folder, name, node.number))
         }
         found = self._existed_then(store, folder, existing, last)
+        unknown = {name for name, node in existing.items() if node.number in names.rewritten}
         query = (
             "SELECT name, inode, change, EXISTS (SELECT 1 FROM gone i WHERE i.store = gone.store AND i.parent ="
             f" gone.inode) {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
@@ -201,6 +217,9 @@ class PastTree:
                 found[name] = self._removed_node(
                     store, number, self._row_then(store, number, change - 1) or _FOLDER_ROW
                 )
+            elif number in names.rewritten:
+                unknown.add(name)
+        self.left_out.update((located(store, folder), name) for name in unknown - found.keys())
         return found | {name: names.relinked(node) for name, node in found.items() if node.store_id == store.feed_id}
 
     def _lost(self, store: DataStore, folder: int, wanted: Iterable[bytes], names: PastNames) -> dict[bytes, Node]:
@@ -219,6 +238,8 @@ class PastTree:
             else:
                 if then or self._reader.database.has(is_unchanged, store.store_number, number, last):
                     found[name] = _with_content(node, then) if then else node
+            if name not in found:
+                self.left_out.add((located(store, folder), name))
         return {name: names.relinked(node) for name, node in found.items()}
 
     def _names(self, store: DataStore) -> PastNames:
@@ -227,15 +248,15 @@ class PastTree:
             self._past_names[store.feed_id] = PastNames(None if self._is_one_store else last_seq)  # a restore: latest
         if not self._past_names[store.feed_id].catch_up(self._reader, store):
             self._past_names[store.feed_id] = PastNames()
-            self.notes.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
+            self.doubts.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
         names = self._past_names[store.feed_id]
         if names.last_forgotten > self._last_change(store):
             self._note(f"{path_text(store.path)} {FORGOTTEN}")
         return names
 
     def _note(self, text: str) -> None:
-        if text not in self.notes:
-            self.notes.append(text)
+        if text not in self.doubts:
+            self.doubts.append(text)
 
     def _existed_then(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
         """Those of a folder's present nodes that existed then, by name."""
@@ -311,9 +332,9 @@ class PastTree:
 
     def _last_change(self, store: DataStore) -> int:
         if store.feed_id not in self._last_changes:
-            self._last_changes[store.feed_id], note = place_to_show(self._reader, store, self._at_ns)
+            self._last_changes[store.feed_id], note = place_to_show(self._reader, store, self._at_ns, self._now_ns)
             if note:
-                self.notes.append(note)
+                self.doubts.append(note)
         return self._last_changes[store.feed_id]
 
 

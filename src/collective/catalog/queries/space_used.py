@@ -173,7 +173,8 @@ def _left(quota: int, used: int, earlier: int, whose: str, path: str, option: st
     message = f"the quota of {whose} is {format_size(quota)}, of which {format_size(max(0, left))} are left;"
     if for_all < quota - used:
         message += (
-            f" removed files and earlier versions take {format_size(earlier)}. The owner gives them up with:"
+            f" removed files and earlier versions take {format_size(earlier)}. Let the owner raise it:"
+            f" collective datastore set {address} {option}; or delete them for good, if none is needed:"
             f" collective trash empty {address} --versions"
         )
     else:

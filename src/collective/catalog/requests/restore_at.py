@@ -19,6 +19,7 @@ from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate
 from collective.core.errors import Conflict, Refused
+from collective.core.sizes import format_count
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
@@ -48,8 +49,8 @@ def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.Rest
     if now is not None and now.is_directory and not then.is_directory and (request.destination or not names):
         raise Conflict(f"{plan.shown(names)} is a folder", "end the address with a slash to restore into it")
     yield from restore.compare(_Pair(names, then, now))
-    if request.delete and restore.report.later.count and restore.past.notes:
-        raise Refused(f"which files were added since is not certain: {restore.past.notes[0]}", _NO_DELETION)
+    if request.delete and restore.report.later.count and restore.past.doubts:
+        raise Refused(f"which files were added since is not certain: {restore.past.doubts[0]}", _NO_DELETION)
     restore.report.notes.extend(restore.past.notes)
     yield from restore.bring_back()
     plan.report = restore.report
@@ -60,9 +61,10 @@ class _Restore:
 
     def __init__(self, plan: Planner, request: control_pb2.RestoreAt) -> None:
         self._plan, self._request = plan, request
-        self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000)
+        self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000, plan.now)
         self.report = control_pb2.RestoreReport()
         self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
+        self._open_files: list[list[bytes]] = []
         self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
         self._lost_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
         self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
@@ -79,6 +81,10 @@ class _Restore:
                 if any(node and node.store_id != self._plan.store.feed_id for node in (then, now)):
                     self.report.notes.append(f"{self._plan.shown(names)} leads to another DataStore, and is left out")
                     continue
+                if now is not None and self._is_being_written(now):
+                    if then is None or not self._is_unchanged(then, now):
+                        self._open_files.append(names)
+                    continue
                 if now is not None and (then is None or (now.is_directory and not then.is_directory)):
                     self._count(self.report.later, names, now)
                     if not self._request.delete:
@@ -91,6 +97,17 @@ class _Restore:
                     self._collect(pair, then)
                     if then.is_directory:
                         waiting.append(self._children(pair.names, then, pair.now))
+        if self._open_files:
+            files, first = format_count(len(self._open_files), "file"), self._plan.shown(self._open_files[0])
+            self.report.notes.append(
+                f"{files} open for writing left as is, such as {first}; stop that program, and repeat"
+            )
+
+    def _is_being_written(self, node: Node) -> bool:
+        """Such a content would not be kept as a version."""
+        query = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND provisional"
+        is_filled = stat.S_ISREG(node.mode) and node.size_bytes > 0
+        return is_filled and self._plan.writer.database.has(query, self._plan.store.store_number, node.number)
 
     def _children(self, names: list[bytes], then: Node, now: Node | None) -> Iterator[_Pair]:
         earlier = ((name, "then", node) for name, node in folder_entries(self.past.list, then.ino))
@@ -98,7 +115,8 @@ class _Restore:
         both = heapq.merge(earlier, ((name, "now", node) for name, node in present), key=itemgetter(0))
         for name, found in groupby(both, itemgetter(0)):
             nodes = {when: node for _, when, node in found}
-            yield _Pair([*names, name], nodes.get("then"), nodes.get("now"))
+            if "then" in nodes or (then.ino, name) not in self.past.left_out:
+                yield _Pair([*names, name], nodes.get("then"), nodes.get("now"))
 
     def _collect(self, pair: _Pair, then: Node) -> None:
         now = pair.now

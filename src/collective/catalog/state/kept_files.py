@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable
 
 from collective.catalog.models import DataStore, path_text
-from collective.catalog.queries.feed_times import place_in_feed
+from collective.catalog.queries.feed_times import place_in_snapshot, wall_ns
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
@@ -34,7 +34,9 @@ class KeptFiles:
         self._reader = reader
         self._store = store
         self._now = now
-        self._places: dict[float, int] = {}
+        self._is_own = store.owner == reader.own_domain
+        self._ages: dict[int, float] = {}  # by seq
+        self._places: dict[float, int] = {}  # by age: the last older change in the snapshot
         self._ended: int | None = None
 
     def is_kept(self, number: int) -> bool:
@@ -45,7 +47,7 @@ class KeptFiles:
         mode, size, provisional, change = row
         if stat.S_ISREG(mode) and provisional:
             return False
-        return bool(size) and not stat.S_ISDIR(mode) and change > self._last_ended()
+        return bool(size) and not stat.S_ISDIR(mode) and not self._has_ended(change)
 
     def is_there(self, number: int) -> bool:
         """Whether the inode is in the committed tree."""
@@ -60,7 +62,7 @@ class KeptFiles:
     def is_young(self, number: int) -> bool:
         """Whether the inode may still be renamed. An uncommitted one may."""
         row = self._row(number)
-        return row is None or row[3] > self._last_before(YOUNG_SECONDS)
+        return row is None or not self._is_older(row[3], YOUNG_SECONDS)
 
     def _row(self, number: int) -> tuple[int, int, int, int] | None:
         return self._reader.database.row(
@@ -69,22 +71,29 @@ class KeptFiles:
             number,
         )
 
-    def _last_ended(self) -> int:
-        """The last change whose time is over: in an own DataStore by running time, elsewhere by its owner's clock."""
+    def _has_ended(self, change: int) -> bool:
+        """Whether a change's time is over: in an own DataStore by running time, elsewhere by its owner's clock."""
         keep_seconds = self._store.limits.keep_seconds
-        if self._store.owner != self._reader.own_domain:
-            return self._last_before(keep_seconds)
+        if not self._is_own:
+            return self._is_older(change, keep_seconds)
         if self._ended is None:
-            seq = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
-            self._ended = (seq + 1) * CHANGES_PER_SEQ - 1
-        return self._ended
+            self._ended = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
+        return change // CHANGES_PER_SEQ <= self._ended
 
-    def _last_before(self, age_seconds: float) -> int:
-        """The last change that is older than that."""
-        if age_seconds not in self._places:
-            at_ns = int((self._now - age_seconds) * 1e9)
-            self._places[age_seconds] = place_in_feed(self._reader, self._store, at_ns)
-        return self._places[age_seconds]
+    def _is_older(self, change: int, age_seconds: float) -> bool:
+        """At the owner also if it is dated as far in the future: the clock was wrong then, so its age is unknown."""
+        seq = change // CHANGES_PER_SEQ
+        if seq not in self._ages:
+            if (feed := self._reader.feed(self._store.feed_id)) is None:
+                return False
+            if seq <= feed.dropped_seq:
+                if age_seconds not in self._places:
+                    at_ns = int((self._now - age_seconds) * 1e9)
+                    self._places[age_seconds] = place_in_snapshot(self._reader, self._store, feed, at_ns)
+                return change <= self._places[age_seconds]
+            is_signed = seq <= feed.head.seq
+            self._ages[seq] = self._now - wall_ns(self._reader, feed, seq) / 1e9 if is_signed else 0.0
+        return (abs(self._ages[seq]) if self._is_own else self._ages[seq]) >= age_seconds
 
 
 def is_housekeeping(

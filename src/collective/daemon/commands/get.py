@@ -100,7 +100,7 @@ async def get_path(
         side.fetcher.catch_up_seconds = CATCH_UP_SECONDS
         side.fetcher.is_patient = True
         is_returning_home = is_returning(home.database)
-        tree: FileTree = side.reader.tree if at_ns is None else PastTree(side.reader, at_ns)
+        tree: FileTree = side.reader.tree if at_ns is None else PastTree(side.reader, at_ns, clock.wall())
         node = tree.resolve(path, owner or None)
         result.is_partial = is_returning_home and node.is_directory
         if destination is None:

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -72,7 +73,7 @@ class Certificates:
                 away = {
                     domain for domain in peer_directory.members() if domain not in known or not known[domain].connected
                 }
-                for domain in self.ahead_seconds.keys() - away:
+                for domain in self.ahead_seconds.keys() - peer_directory.members():
                     del self.ahead_seconds[domain]
                 asks_all = not self.credentials.count(self.catalog.clock.wall()) or rounds % ASK_ROUNDS == 1
                 if rounds or asks_all:
@@ -89,15 +90,31 @@ class Certificates:
             with contextlib.suppress(CollectiveError):  # anybody can send them, also to a mistaken address
                 self._note(await self.catalog.write(lambda: take_authorities(self.directory, root, member_ca)))
 
+    def compare_clocks(self, domain: str, their_milliseconds: int) -> bool:
+        """Note the time that a member has just told, 0 if it told none. Returns whether the clocks differ."""
+        ahead = self.catalog.clock.wall() - their_milliseconds / 1000
+        if not their_milliseconds or abs(ahead) <= SKEW_SECONDS:
+            self.ahead_seconds.pop(domain, None)
+            return False
+        if domain not in self.ahead_seconds:
+            self.catalog.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
+        self.ahead_seconds[domain] = ahead
+        return True
+
     def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it
             return self.catalog.reader.root_state() is not self._seen
         return False
 
     def findings(self) -> Iterable[Finding]:
-        """Warnings: the offline root key is needed for a renewal; this clock differs from other homes', so that
-        certificates seem expired or not yet valid."""
-        left_seconds = self.credentials.ends()["root-ca"] - self.catalog.clock.wall()
+        """The offline root key is needed for a renewal; this clock differs from other homes', or is before the
+        beginning of the certificates."""
+        now, ends = self.catalog.clock.wall(), self.credentials.ends()
+        left_seconds = ends["root-ca"] - now
+        if not self.ahead_seconds and now < min(ends.values()) and not self.credentials.count(now):
+            today = datetime.fromtimestamp(now, UTC).date()
+            what = f"this machine's clock says {today}, when this home's certificates did not count yet"
+            yield Finding("error", what, "set it: sudo timedatectl set-ntp true", "clock")
         signs = self.catalog.reader.root_state().signer == self.catalog.own_domain
         if signs and left_seconds < KEY_SECONDS and not self.catalog.writer.writes("root", ""):
             yield Finding(
@@ -112,7 +129,7 @@ class Certificates:
                 how = f"{format_span(max(found.values()))} {'ahead of' if ahead else 'behind'}"
                 yield Finding(
                     "warning",
-                    f"this machine's clock is {how} that of {' and '.join(sorted(found))}; they cannot be connected",
+                    f"this machine's clock is {how} that of {' and '.join(sorted(found))}",
                     "set the wrong one: sudo timedatectl set-ntp true",
                     "clock",
                 )
@@ -164,14 +181,9 @@ class Certificates:
         try:
             reply = await ask_first_as_guest(places, question, read, (Unreachable, Corrupt))
         except CollectiveError:
-            return
-        ahead = self.catalog.clock.wall() - reply.wall_milliseconds / 1000
-        if abs(ahead) > SKEW_SECONDS:
-            if domain not in self.ahead_seconds:
-                self.catalog.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
-            self.ahead_seconds[domain] = ahead
-        else:
             self.ahead_seconds.pop(domain, None)
+            return
+        self.compare_clocks(domain, reply.wall_milliseconds)
         answer = reply.current_root_certificate, reply.member_ca_certificate
         with self._logging_failure():
             self._note(await self.catalog.write(lambda: take_authorities(self.directory, *answer)))

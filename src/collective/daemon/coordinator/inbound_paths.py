@@ -48,7 +48,9 @@ class InboundPaths:
         first; when empty it opens none. `own_ports`: where indirect connections end that `server` does not adopt."""
         context, clock, notifier = self.context, self.context.clock, self.context.catalog.notifier
         self.router.ports = to_open
-        seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, clock)
+        seen = SeenAddresses(
+            context.coordinators, self.places, self.router.seen_at, clock, context.certificates.compare_clocks
+        )
         client = ReverseClient(context.dial, self._data_ports, own_ports, server.adopt, clock, context.observer)
         self._client = client
         probes = PathProbes(context.dial, context.paths, self.places, clock)

@@ -204,6 +204,7 @@ class FederationService:
             seen_address=caller.address,
             nodes=self.nodes.locations(),
             copies_unchecked=not self.has_compared(),
+            wall_milliseconds=int(self.catalog.clock.wall() * 1000),
         )
 
     async def register_node(

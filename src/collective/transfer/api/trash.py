@@ -38,7 +38,7 @@ class TrashService:
     async def list_files_at(
         self, caller: Caller, request: control_pb2.ListFilesAtRequest
     ) -> AsyncIterator[control_pb2.ListFilesReply]:
-        past = PastTree(self.catalog.reader, request.at_milliseconds * 1_000_000)
+        past = PastTree(self.catalog.reader, request.at_milliseconds * 1_000_000, self.catalog.clock.wall())
         owner = owner_named(self.catalog.reader, request.owner)
         replies = list_tree(self.catalog.reader, past, request.path, owner, recursive=request.recursive)
         while (reply := await asyncio.to_thread(next, replies, None)) is not None:

@@ -19,6 +19,7 @@ from collective.wire import control_pb2
 
 LOOK_SECONDS = 5.0
 ASK_SECONDS = 600.0  # an address that changes breaks connections, and is asked for then; this costs 500 bytes
+SKEWED_SECONDS = 30.0  # instead, while the clocks differ: the warning ends soon after the correction
 CALL_SECONDS = 5.0
 
 
@@ -27,13 +28,15 @@ class SeenAddresses:
     """Asks each connected member at which address it sees this home, and again after a reconnect. `tell` takes (member,
     that address).
 
-    `places`: member -> HOST:PORT at which it answered last.
+    `places`: member -> HOST:PORT at which it answered last. `compare_clocks` takes (member, the time in its answer)
+    and returns whether the clocks differ.
     """
 
     coordinators: PeerCalls
     places: Callable[[], Mapping[str, str]]
     tell: Callable[[str, str], None]
     clock: Clock
+    compare_clocks: Callable[[str, int], bool]
     _asked: dict[str, tuple[str, float]] = field(default_factory=dict)  # member -> its place then, when to ask again
 
     def lost(self, member: str) -> None:
@@ -56,5 +59,7 @@ class SeenAddresses:
             reply = await self.coordinators.call(member, PING, request, CALL_SECONDS)
         except CollectiveError:
             return
+        if self.compare_clocks(member, reply.wall_milliseconds) and member in self._asked:
+            self._asked[member] = place, self.clock.monotonic() + SKEWED_SECONDS
         if reply.seen_address:
             self.tell(member, reply.seen_address)
