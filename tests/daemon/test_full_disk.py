@@ -97,6 +97,7 @@ async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
         side=SimpleNamespace(fetcher=SimpleNamespace(bytes_by_member=dict, cache=None), data_paths=dict),
         reader=SimpleNamespace(statistics=ReadStatistics()),
         writer=None,
+        media=None,
         watch=SimpleNamespace(report=lambda: holds.report(clock.monotonic())),
         pauses=SimpleNamespace(next=minutes_later),
     )
