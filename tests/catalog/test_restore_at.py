@@ -154,7 +154,57 @@ def test_a_file_that_was_replaced_gets_its_permissions_back(federation: TestFede
     assert (node.mode, alice.reader.tree.content(node).to_content().inline) == (stat.S_IFREG | 0o600, b"private")
 
 
-def test_delete_is_refused_once_contents_of_that_time_are_gone(federation: TestFederation, alice: Catalog) -> None:
+def test_undoing_a_restore_keeps_a_private_file_private(federation: TestFederation, alice: Catalog) -> None:
+    put(alice, b"/m/in/conf", b"example", 0o644)
+    first = moment(federation)
+    put(alice, b"/m/in/new", b"password", 0o600)
+    change(alice, control_pb2.MovePath(source=b"/m/in/new", destination=b"/m/in/conf"))
+    for at, mode in ((first, 0o644), (moment(federation), 0o600)):
+        restore(alice, at)
+        assert stat.S_IMODE(alice.reader.tree.resolve(b"/m/in/conf").mode) == mode
+
+
+def test_a_private_folder_that_was_made_again_is_closed(federation: TestFederation, alice: Catalog) -> None:
+    put(alice, b"/m/in/letter")
+    plan = planner(alice)
+    plan.add(set_attributes=feed_pb2.SetAttributes(inode=alice.reader.tree.resolve(b"/m/in").number, mode=0o40700))
+    commit(alice, plan.plan().changes)
+    at = moment(federation)
+    change(alice, control_pb2.RemovePath(path=b"/m/in", recursive=True))
+    change(alice, control_pb2.MakeDirectory(path=b"/m/in"))
+    restore(alice, at)
+    assert (alice.reader.tree.resolve(b"/m/in").mode, list(contents(alice))) == (0o40700, [b"/letter"])
+
+
+def test_a_change_that_waited_for_the_owner_is_not_undone_unasked(federation: TestFederation, alice: Catalog) -> None:
+    request = control_pb2.MakeDirectory(path=b"/m/in/made before")
+    queued = plan_path(alice.writer, operation_id(alice.own_domain), request, "")
+    at = moment(federation)
+    federation.clock.advance(3600)
+    commit(alice, queued.changes)
+    with pytest.raises(Refused, match="reached its owner later"):
+        restore(alice, at, delete=True)
+
+
+def test_another_place_must_be_free(federation: TestFederation, alice: Catalog) -> None:
+    put(alice, b"/m/in/a")
+    put(alice, b"/m/out/a")
+    at = moment(federation)
+    for path, destination in ((b"/m/in", b"/m/"), (b"/m/in", b"/m/out/a"), (b"/m/in/a", b"/m/out/")):
+        with pytest.raises(Conflict, match="is there already"):
+            restore(alice, at, path, destination=destination)
+
+
+def test_a_later_folder_with_a_datastore_inside_stays(federation: TestFederation, alice: Catalog) -> None:
+    at = moment(federation)
+    put(alice, b"/m/in/later/a")
+    put(alice, b"/m/in/junk")
+    datastores.create_datastore(alice.writer, b"/m/in/later/nested", 0, 0, {})
+    assert "/m/in/later has another DataStore inside, and stays" in restore(alice, at, delete=True).notes
+    assert contents(alice).keys() == {b"/later", b"/later/a", b"/later/nested"}
+
+
+def test_it_is_refused_once_contents_of_that_time_are_gone(federation: TestFederation, alice: Catalog) -> None:
     """The file would look as if it had been added since."""
     put(alice, b"/m/in/thesis", b"draft")
     at = moment(federation)
@@ -166,7 +216,7 @@ def test_delete_is_refused_once_contents_of_that_time_are_gone(federation: TestF
     alice.writer.append_store(store.feed_id, operations=[feed_pb2.TreeOperation(forget=forget)])
     with pytest.raises(Refused, match="for good since"):
         restore(alice, at, delete=True)
-    assert "may be missing" in restore(alice, at).notes[0]
+    assert "may be missing" in restore(alice, at, force=True).notes[0]
     assert list(contents(alice)) == [b"/later", b"/thesis"]
 
 
@@ -194,16 +244,16 @@ def test_a_file_that_was_open_then_is_not_taken_for_new(
     assert contents(alice) == before
 
 
-def test_a_file_that_is_open_now_stays_since_no_version_would_keep_it(
-    federation: TestFederation, alice: Catalog
-) -> None:
+def test_a_file_that_was_not_closed_is_replaced_only_by_force(federation: TestFederation, alice: Catalog) -> None:
     put(alice, b"/m/in/log", b"old")
-    at = moment(federation)
+    at, before = moment(federation), contents(alice)
     put(alice, b"/m/in/later", b"")
     for path in (b"/m/in/log", b"/m/in/later"):
         write(alice, path, b"in use", is_open=True)
-    before = contents(alice)
-    assert restore(alice, at, delete=True).notes[0].startswith("2 files open for writing")
+    for delete, name in ((False, "log"), (True, "later")):
+        with pytest.raises(Refused, match=f"/m/in/{name} was not closed"):
+            restore(alice, at, delete=delete)
+    restore(alice, at, delete=True, force=True)
     assert contents(alice) == before
 
 

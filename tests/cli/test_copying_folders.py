@@ -28,7 +28,7 @@ from collective.catalog.queries.joined_tree import JoinedTree
 from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
-from collective.cli.times import what_is_gone
+from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured, Refused
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, source_removal
@@ -376,12 +376,14 @@ def test_a_move_waits_in_vain_for_a_second_home_once(
     assert max(waited[1:]) == put.SHORT_WAIT_SECONDS
 
 
-def test_a_time_from_which_not_all_is_kept_is_no_quiet_half(library: Library) -> None:
+def test_a_time_from_which_not_all_is_kept_is_no_quiet_half(
+    library: Library, capsys: pytest.CaptureFixture[str]
+) -> None:
     library.run("datastore", "set", "/media", "--keep", "2h")
     home = HomeFolder(library.home)
     for path, age in ((b"/", 7300), (b"/media/films", 7300), (b"/media", 7100), (b"/other", 7300)):
-        warning = what_is_gone(home, path, time.time() - age)
-        assert ("kept for 2 hours" in warning) == (path != b"/other" and age > 7200)
+        note_what_is_gone(home, path, time.time() - age)
+        assert ("kept for 2 hours" in capsys.readouterr().err) == (path != b"/other" and age > 7200)
 
 
 @pytest.mark.parametrize(("level_seconds", "is_said"), [(1.5, False), (100.0, True)])

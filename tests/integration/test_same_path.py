@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 
-from collective.cli.times import what_is_gone
+from collective.cli.times import note_what_is_gone
 from collective.daemon.home_folder import HomeFolder
 
 pytestmark = pytest.mark.long
@@ -149,12 +149,14 @@ def test_restoring_the_whole_library_tells_datastores_of_one_path_apart(alice: H
         wait_for(lambda: not alice.ok("trash", "list", "--json").json["removed"], "the entry")
 
 
-def test_the_warning_about_old_times_is_that_of_the_datastore_named(homes: Federation, alice: Home) -> None:
+def test_the_warning_about_old_times_is_that_of_the_datastore_named(
+    homes: Federation, alice: Home, capsys: pytest.CaptureFixture[str]
+) -> None:
     homes.homes["bob"].ok("datastore", "set", "/media", "--keep", "3h")
     wait_for(lambda: "for 3 hours" in alice.ok("datastore", "show", f"/media{BOBS}").out, "bob's setting")
     for owner, is_said in (("", False), (BOBS[1:], True)):
-        warning = what_is_gone(HomeFolder(alice.path), b"/media", time.time() - 4 * 3600, owner)
-        assert ("kept for 3 hours" in warning) == is_said
+        note_what_is_gone(HomeFolder(alice.path), b"/media", time.time() - 4 * 3600, owner)
+        assert ("kept for 3 hours" in capsys.readouterr().err) == is_said
 
 
 def test_the_remedy_for_removing_a_datastore_names_its_owner(alice: Home) -> None:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from support.homes import Federation
+from support.homes import Federation, wait_for
 
 
 @pytest.mark.long
@@ -116,9 +116,27 @@ def test_a_friend_undoes_what_a_program_did_to_a_folder(federation: Federation, 
     assert alice.ok("ls", "-R", "/family").out == damaged
     assert "Kept 1 file or folder added since" in bob.ok("restore", "/family", "--at", then).out
     done = bob.ok("restore", "/family", "--at", then, "--delete", "--json").json
-    assert done == {"restored": 0, "later": 1, "delete": True, "dry_run": False}
+    assert done == {"restored": 0, "later": 1, "delete": True, "dry_run": False, "notes": []}
     bob.kill()
     alice.ok("get", "/family/photos", back := tmp_path / "back", "--quiet")
     assert {str(file.relative_to(back)): file.read_bytes() for file in back.rglob("*") if file.is_file()} == contents
     assert "renamed.locked" in alice.ok("trash", "list").out
-    assert "some of what was there" in alice.run("restore", "/family", "--at", "31d", "--delete").err
+
+
+@pytest.mark.long
+def test_a_folder_is_not_restored_under_a_running_program(federation: Federation, tmp_path: Path) -> None:
+    """A database whose files are replaced while it runs is corrupt, even if it has not written since it opened them."""
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/app")
+    for content in ("old", "new"):
+        then = datetime.now(UTC).isoformat()
+        (tmp_path / "db").write_text(content)
+        alice.ok("put", tmp_path / "db", "/app/db", "--quiet")
+    alice.ok("mount", library := tmp_path / "library")
+    with (library / "app" / "db").open("r+"):
+        refused = alice.run("restore", "/app", "--at", then)
+        assert (refused.code, "a program has db open for writing" in refused.err) == (1, True)
+        assert "Would restore 1 file" in alice.ok("restore", "/app", "--at", then, "--dry-run").out
+    alice.ok("restore", "/app", "--at", then)
+    wait_for(lambda: (library / "app" / "db").read_text() == "old", "the mount to show it")

@@ -14,7 +14,7 @@ import click
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
 from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
-from collective.cli.times import at_option, what_is_gone
+from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
@@ -274,7 +274,7 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
         result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=into, exact=exact))
     if at is not None:
         note(*result.notes)
-        note(what_is_gone(home, path, at, owner))
+        note_what_is_gone(home, path, at, owner)
     gap = _gap(result, unsent_reason)
     if not to_stdout:
         _print_get(result, Path(destination), gap)

@@ -21,11 +21,17 @@ UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy 
 
 
 def flush_mounts(
-    home: HomeFolder, path: bytes, owner: str, *, awaits_uploads: bool = True, names_only: bool = False
+    home: HomeFolder,
+    path: bytes,
+    owner: str,
+    *,
+    awaits_uploads: bool = True,
+    names_only: bool = False,
+    no_writers: bool = False,
 ) -> str:
     """Wait until the library has what programs saved at and below a path through this home's mounts. Returns why some
     of it is missing, else ""; prints a note if that is unknown. Without `awaits_uploads` it gives up when uploads
-    stall."""
+    stall. With `no_writers` a file that is open for writing is a reason too."""
     request = control_pb2.FlushMountsRequest(
         paths=[path],
         owner=owner,
@@ -33,6 +39,7 @@ def flush_mounts(
         awaits_uploads=awaits_uploads,
         awaits_backlog=True,
         names_only=names_only,
+        no_writers=no_writers,
     )
 
     async def ask() -> str:
@@ -40,7 +47,7 @@ def flush_mounts(
             return await ask_mounts(control, request)
 
     with _noting_unsent(home):
-        if _may_have_unsent(home):
+        if no_writers or _may_have_unsent(home):
             return run(ask())
     return ""
 

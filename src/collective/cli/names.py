@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, place_of, places_of, stream
 from collective.cli.printing import fields_of, json_option, note, say, wants_json
-from collective.cli.times import at_option, shown_minute, what_is_gone
+from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -58,7 +58,7 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
         sys.stdout.write((before if before != ", " else "") + "]}\n")
     if at is not None:
         note(*notes)
-        note(what_is_gone(home, path, at, owner))
+        note_what_is_gone(home, path, at, owner)
 
 
 def _file_line(info: control_pb2.FileInfo, top: bytes, long: bool) -> str:

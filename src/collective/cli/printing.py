@@ -70,8 +70,8 @@ def say_lines(lines: Iterable[str], indent: str = "", *, err: bool = False) -> N
 
 
 def note(*texts: str) -> None:
-    """Print things that the person should know, on stderr. Empty ones are skipped."""
-    say_lines(filter(None, texts), "note: ", err=True)
+    """Print things that the person should know, on stderr."""
+    say_lines(texts, "note: ", err=True)
 
 
 def print_error(error: CollectiveError) -> None:

@@ -7,6 +7,7 @@ import datetime
 import click
 
 from collective.cli.calls import by_path, list_datastores
+from collective.cli.printing import note
 from collective.core.moments import parse_past_moment
 from collective.core.sizes import format_count
 from collective.daemon.home_folder import HomeFolder
@@ -25,18 +26,17 @@ at_option = click.option(
 )
 
 
-def what_is_gone(home: HomeFolder, path: bytes, at: float, owner: str = "") -> str:
-    """A warning if `at` is further back than files are kept, else "": the answer looks complete, and is not."""
+def note_what_is_gone(home: HomeFolder, path: bytes, at: float, owner: str = "") -> None:
+    """Warn when `at` is further back than files are kept: the answer looks complete, and is not."""
     stores = by_path(list_datastores(home), owner)
     top = path.rstrip(b"/") + b"/"
     concerned = [one for place, one in stores.items() if top.startswith(place + b"/") or place.startswith(top)]
     kept_seconds = min((one.limits.keep_seconds for one in concerned if one.limits.keep_seconds), default=None)
-    if kept_seconds is None or at >= SystemClock().wall() - kept_seconds:
-        return ""
-    return (
-        f"removed and overwritten files are kept for {shown_duration(kept_seconds)}: some of what was there at that"
-        " time may be missing"
-    )
+    if kept_seconds is not None and at < SystemClock().wall() - kept_seconds:
+        note(
+            f"removed and overwritten files are kept for {shown_duration(kept_seconds)}: some of what was there at that"
+            " time may be missing"
+        )
 
 
 def shown_duration(seconds: int) -> str:

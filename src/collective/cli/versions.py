@@ -22,7 +22,7 @@ from collective.cli.arguments import (
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
-from collective.cli.times import at_option, shown_moment, what_is_gone
+from collective.cli.times import at_option, shown_moment
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
@@ -84,8 +84,11 @@ def versions(address: str) -> None:
 @at_option
 @click.option("--delete", is_flag=True, help="With --at: also move what was added since to the trash.")
 @click.option("--dry-run", is_flag=True, help="With --at: only list what would change.")
+@click.option("--force", is_flag=True, help="With --at: go ahead although files are open or the result is in doubt.")
 @json_option
-def restore(address: str, seq: int, destination: str, at: float | None, delete: bool, dry_run: bool) -> None:
+def restore(
+    address: str, seq: int, destination: str, at: float | None, delete: bool, dry_run: bool, force: bool
+) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file; with --at also a whole folder as it was.
 
     What is replaced is kept as an earlier version. No data is transferred.
@@ -93,14 +96,16 @@ def restore(address: str, seq: int, destination: str, at: float | None, delete: 
     check_number("--version", seq, NUMBER_LIMIT)
     if at is not None and seq:
         raise click.UsageError("give either --at or --version")
-    if at is None and (delete or dry_run):
-        raise click.UsageError("--delete and --dry-run need --at TIME")
+    if at is None and (delete or dry_run or force):
+        raise click.UsageError("--delete, --dry-run and --force need --at TIME")
+    if delete and destination:
+        raise click.UsageError("--as takes a free name, so there is nothing for --delete to remove")
     home = current_folder()
     home.check()
     if at is None:
         _restore_version(home, address, seq, destination)
     else:
-        change = control_pb2.RestoreAt(at_milliseconds=int(at * 1000), delete=delete, dry_run=dry_run)
+        change = control_pb2.RestoreAt(at_milliseconds=int(at * 1000), delete=delete, dry_run=dry_run, force=force)
         _restore_at(home, address, destination, change)
 
 
@@ -124,15 +129,11 @@ def _restore_version(home: HomeFolder, address: str, seq: int, destination: str)
 def _restore_at(home: HomeFolder, address: str, destination: str, change: control_pb2.RestoreAt) -> None:
     change.path, target, change.owner = places_of(home, address, destination or address, RESTORE_THEN_COPY)
     change.destination = target if destination else b""
-    if doubt := what_is_gone(home, change.path, change.at_milliseconds / 1000, change.owner):
-        if change.delete:
-            raise Refused(doubt, "restore without --delete, which would remove files whose earlier content is gone")
-        note(doubt)
-    if reason := flush_mounts(home, target.rstrip(b"/") or target, change.owner):
-        raise Unreachable(
-            f"nothing was restored: a mount cannot send its changes there: {reason}",
-            "`collective pending` lists them with the remedy",
-        )
+    if reason := flush_mounts(home, change.path, change.owner, no_writers=not destination):
+        if not (change.force or change.dry_run):
+            hint = "stop that program, or see `collective pending`; --force restores all the same"
+            raise Refused(f"nothing was restored, since a mount is not done there: {reason}", hint)
+        note(f"a mount is not done there: {reason}")
     report = commit(home, is_large=True, catch_up=True, restore_at=change).report
     note(*report.notes)
     restored, later = report.restored, report.later
@@ -141,6 +142,7 @@ def _restore_at(home: HomeFolder, address: str, destination: str, change: contro
         "later": later.count,
         "delete": change.delete,
         "dry_run": change.dry_run,
+        "notes": list(report.notes),
     }
     for key, paths, verb in (
         ("restored", restored, "restore"),

@@ -146,6 +146,8 @@ class Writer:
             await self.files.names_changed(request.changed_names)
         else:
             await self.write_back.flush_paths(request)
+            if request.no_writers:
+                self.write_back.check_no_writers(request)
 
     def refresh(self) -> None:
         """Call it after the database changed."""

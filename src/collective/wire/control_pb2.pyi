@@ -2023,7 +2023,7 @@ Global___RestoreRemoved: _TypeAlias = RestoreRemoved  # noqa: Y015
 
 @_typing.final
 class RestoreAt(_message.Message):
-    """A file or folder as it was at a time, in place or at `destination`."""
+    """A file or folder as it was at a time, in place or at `destination`, which is free."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2033,6 +2033,7 @@ class RestoreAt(_message.Message):
     AT_MILLISECONDS_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     owner: _builtins.str
     destination: _builtins.bytes
@@ -2042,6 +2043,8 @@ class RestoreAt(_message.Message):
     """also remove what was added since"""
     dry_run: _builtins.bool
     """nothing is changed"""
+    force: _builtins.bool
+    """also if that time's tree is in doubt, or a file to be replaced is being written"""
     def __init__(
         self,
         *,
@@ -2051,10 +2054,11 @@ class RestoreAt(_message.Message):
         at_milliseconds: _builtins.int = ...,
         delete: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_milliseconds", b"at_milliseconds", "delete", b"delete", "destination", b"destination", "dry_run", b"dry_run", "owner", b"owner", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_milliseconds", b"at_milliseconds", "delete", b"delete", "destination", b"destination", "dry_run", b"dry_run", "force", b"force", "owner", b"owner", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2815,6 +2819,7 @@ class FlushMountsRequest(_message.Message):
     CHANGED_NAMES_FIELD_NUMBER: _builtins.int
     AWAITS_BACKLOG_FIELD_NUMBER: _builtins.int
     NAMES_ONLY_FIELD_NUMBER: _builtins.int
+    NO_WRITERS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     recursive: _builtins.bool
     """also everything below them"""
@@ -2826,6 +2831,8 @@ class FlushMountsRequest(_message.Message):
     """for as long as the mount makes progress with earlier changes"""
     names_only: _builtins.bool
     """no contents or attributes, unless a change of names depends on them"""
+    no_writers: _builtins.bool
+    """a file there that is open for writing counts as a reason"""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -2843,10 +2850,11 @@ class FlushMountsRequest(_message.Message):
         changed_names: _abc.Iterable[_builtins.bytes] | None = ...,
         awaits_backlog: _builtins.bool = ...,
         names_only: _builtins.bool = ...,
+        no_writers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_backlog", b"awaits_backlog", "awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "names_only", b"names_only", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_backlog", b"awaits_backlog", "awaits_uploads", b"awaits_uploads", "changed_names", b"changed_names", "names_only", b"names_only", "no_writers", b"no_writers", "open_files", b"open_files", "owner", b"owner", "paths", b"paths", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import stat
 from bisect import bisect_right
 from collections import Counter
@@ -14,6 +15,7 @@ from collective.catalog.tree.operations import RENAME_EXCHANGE, bounded
 from collective.wire import feed_pb2
 
 MOST_INODES = 400_000  # whose names have changed: 240 MB
+DELAYED_NS = 60 * 10**9  # from a change to its entry; mounts take some seconds
 _IN_TRASH = (
     "SELECT g.change FROM gone g CROSS JOIN history h ON h.store = g.store AND h.inode = g.inode AND h.removed"
     " WHERE g.store = ? AND g.inode IN ({})"
@@ -28,6 +30,7 @@ class PastNames:
         self._read_seq = last_seq
         self.later_folders: set[int] = set()
         self.rewritten: set[int] = set()  # files that existed then, and were written to since
+        self.first_delayed_ns = math.inf  # when the earliest change was made that reached the owner much later
         self.last_forgotten = 0  # contents that ended up to this change may have been deleted for good since
         self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
         self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
@@ -72,6 +75,7 @@ class PastNames:
         self._lost_links.update(newer._lost_links)
         self.later_folders |= newer.later_folders
         self.rewritten |= newer.rewritten
+        self.first_delayed_ns = min(self.first_delayed_ns, newer.first_delayed_ns)
         self.last_forgotten = max(self.last_forgotten, newer.last_forgotten)
         return len(self._lost_links) <= MOST_INODES
 
@@ -79,14 +83,17 @@ class PastNames:
         database = reader.database
         for seq in newest_first:
             raw = database.value("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed, seq)
-            if raw is None or (entry := reader.decrypted(parse_entry(raw))) is None:
+            if raw is None or (entry := reader.decrypted(parsed := parse_entry(raw))) is None:
                 return False
+            delayed_ns = parsed.header.wall_milliseconds * 1_000_000 - DELAYED_NS
             skipped = database.column("SELECT number FROM refused WHERE tree = ? AND seq = ?", store.store_number, seq)
             removed = [bounded(n) for one in entry.operations if (n := one.unlink.inode or one.rename.replaced_inode)]
             to_trash = {change for (change,) in database.rows_in(_IN_TRASH, store.store_number, ids=removed)}
             for change, operation in reversed(list(enumerate(entry.operations, seq * CHANGES_PER_SEQ))):
                 if change % CHANGES_PER_SEQ not in skipped:
                     self._undo(operation, is_in_trash=change in to_trash)
+                    if 0 < operation.time_nanoseconds < delayed_ns:
+                        self.first_delayed_ns = min(self.first_delayed_ns, operation.time_nanoseconds)
             if len(self._lost_links) > MOST_INODES:
                 return False
         return True

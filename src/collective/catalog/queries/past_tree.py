@@ -33,6 +33,7 @@ FILE_MODE = stat.S_IFREG | 0o644
 LATER_NAMES = "that path is newer: this is what was renamed or moved there, as it was at that time"
 UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
 FORGOTTEN = "has lost removed or overwritten files for good since: some of what was there may be missing"
+DELAYED = "has changes that were made before that time and reached its owner later: they count as later"
 NOT_KEPT = "the content of that time is not kept, as when a file was new and empty, or open for writing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
@@ -252,6 +253,8 @@ class PastTree:
         names = self._past_names[store.feed_id]
         if names.last_forgotten > self._last_change(store):
             self._note(f"{path_text(store.path)} {FORGOTTEN}")
+        if names.first_delayed_ns <= self._at_ns:
+            self._note(f"{path_text(store.path)} {DELAYED}")
         return names
 
     def _note(self, text: str) -> None:

@@ -8,23 +8,22 @@ from __future__ import annotations
 
 import heapq
 import stat
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from collective.catalog.commit.outbox import WAITING
 from collective.catalog.models import Node, folder_entries
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
-from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate
+from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
 from collective.core.errors import Conflict, Refused
-from collective.core.sizes import format_count
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
 MAX_LISTED = 10_000  # paths of each kind in the report of a dry run
-_NO_DELETION = "restore without --delete; --dry-run lists what was added since"
 
 
 class _Pair(NamedTuple):
@@ -36,7 +35,7 @@ class _Pair(NamedTuple):
 
 
 def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.RestoreAt) -> Iterator[None]:
-    """Raises: NotFound (nothing was there then), Conflict, Refused (`delete` while that time's tree is in doubt)."""
+    """Raises: NotFound (nothing was there then), Conflict, Refused (without `force`, if it might undo too much)."""
     restore = _Restore(plan, request)
     then = restore.past.resolve(request.path, request.owner or None)
     plan.same_store(request.path, then)
@@ -46,14 +45,33 @@ def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.Rest
             raise Conflict("files are restored within their DataStore", "restore them there and copy them")
         names = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
     now = plan.tree.find(b"/".join([plan.store.path, *names]), plan.store.owner)
-    if now is not None and now.is_directory and not then.is_directory and (request.destination or not names):
-        raise Conflict(f"{plan.shown(names)} is a folder", "end the address with a slash to restore into it")
+    if now is not None and request.destination:
+        raise Conflict(f"{plan.shown(names)} is there already", "give --as a free name")
     yield from restore.compare(_Pair(names, then, now))
-    if request.delete and restore.report.later.count and restore.past.doubts:
-        raise Refused(f"which files were added since is not certain: {restore.past.doubts[0]}", _NO_DELETION)
-    restore.report.notes.extend(restore.past.notes)
     yield from restore.bring_back()
+    risks = yield from _risks(plan)
+    if (doubts := [*restore.past.doubts, *risks]) and not (request.force or request.dry_run or request.destination):
+        raise Refused(f"nothing was restored: {'; '.join(doubts)}", "see what it would do: --dry-run; do it: --force")
+    restore.report.notes.extend([*restore.past.notes, *risks])
     plan.report = restore.report
+
+
+def _risks(plan: Planner) -> Generator[None, None, list[str]]:
+    """What the plan may replace that no later restore could bring back."""
+    store, risks = plan.store, []
+    if plan.changes and plan.writer.reader.has_queued(store.feed_id, WAITING):
+        risks.append(f"changes of this home wait for {store.owner}, and count as later than any time")
+    query = (
+        "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND provisional AND size_bytes AND mode & 61440 = 32768"
+    )
+    for count, change in enumerate(plan.changes):
+        if count % PAGE_NAMES == 0:
+            yield
+        number = change.operation.set_content.inode or change.operation.unlink.inode
+        if number and plan.writer.database.has(query, store.store_number, number):
+            path = shown_path(plan.tree.path_of(store, number))
+            return [*risks, f"{path} was not closed by its writer, so its present content would not be kept"]
+    return risks
 
 
 class _Restore:
@@ -64,7 +82,6 @@ class _Restore:
         self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000, plan.now)
         self.report = control_pb2.RestoreReport()
         self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
-        self._open_files: list[list[bytes]] = []
         self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
         self._lost_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
         self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
@@ -74,40 +91,35 @@ class _Restore:
         """Collect the differences, and plan the removals."""
         waiting = [iter([top])]
         while waiting:
-            for count, pair in enumerate(waiting.pop()):
+            for count, (names, then, found) in enumerate(waiting.pop()):
                 if count % PAGE_NAMES == 0:
                     yield
-                names, then, now = pair
-                if any(node and node.store_id != self._plan.store.feed_id for node in (then, now)):
+                if any(node and node.store_id != self._plan.store.feed_id for node in (then, found)):
                     self.report.notes.append(f"{self._plan.shown(names)} leads to another DataStore, and is left out")
                     continue
-                if now is not None and self._is_being_written(now):
-                    if then is None or not self._is_unchanged(then, now):
-                        self._open_files.append(names)
-                    continue
+                now = found
                 if now is not None and (then is None or (now.is_directory and not then.is_directory)):
-                    self._count(self.report.later, names, now)
-                    if not self._request.delete:
+                    if not (yield from self._remove_later(names, now)):
                         if then is not None:
                             self.report.notes.append(f"{self._plan.shown(names)} is a folder now, and stays")
                         continue
-                    yield from remove_tree(self._plan, self._plan.directory(names[:-1], make=False), names[-1], now)
-                    pair = pair._replace(now=None)
+                    now = None
                 if then is not None:
-                    self._collect(pair, then)
+                    self._collect(_Pair(names, then, now), then)
                     if then.is_directory:
-                        waiting.append(self._children(pair.names, then, pair.now))
-        if self._open_files:
-            files, first = format_count(len(self._open_files), "file"), self._plan.shown(self._open_files[0])
-            self.report.notes.append(
-                f"{files} open for writing left as is, such as {first}; stop that program, and repeat"
-            )
+                        waiting.append(self._children(names, then, now))
 
-    def _is_being_written(self, node: Node) -> bool:
-        """Such a content would not be kept as a version."""
-        query = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND provisional"
-        is_filled = stat.S_ISREG(node.mode) and node.size_bytes > 0
-        return is_filled and self._plan.writer.database.has(query, self._plan.store.store_number, node.number)
+    def _remove_later(self, names: list[bytes], now: Node) -> Generator[None, None, bool]:
+        """Count what was added since. Returns whether it is removed."""
+        if self._request.delete:
+            parent = self._plan.directory(names[:-1], make=False)
+            try:
+                yield from remove_tree(self._plan, parent, names[-1], now)
+            except Conflict:
+                self.report.notes.append(f"{self._plan.shown(names)} has another DataStore inside, and stays")
+                return False
+        self._count(self.report.later, names, now)
+        return self._request.delete
 
     def _children(self, names: list[bytes], then: Node, now: Node | None) -> Iterator[_Pair]:
         earlier = ((name, "then", node) for name, node in folder_entries(self.past.list, then.ino))
@@ -155,15 +167,16 @@ class _Restore:
     def _reuse(self, then: Node, now: Node) -> bool:
         """Make the present inode as the earlier one was. False if it cannot be, or other files would change with it."""
         plan, is_same_inode = self._plan, now.number == then.number
+        if then.is_directory and now.is_directory:
+            if granted := now.mode & ~then.mode & 0o077:  # only withdrawn: later files in it may be private too
+                plan.add(set_attributes=feed_pb2.SetAttributes(inode=now.number, mode=now.mode & ~granted))
+            return True
         if self._taken.get(now.number) not in (None, then.number):
             return False
         if not self._is_unchanged(then, now):
-            is_shared = _has_links(now) and (not is_same_inode or bool(self._request.destination))
-            if is_shared or not (stat.S_ISREG(then.mode) and stat.S_ISREG(now.mode)):
-                return False
-            if (then.mode, then.uid, then.gid) != (now.mode, now.uid, now.gid):  # first: the content may be private
-                change = feed_pb2.SetAttributes(inode=now.number, mode=then.mode, uid=then.uid, gid=then.gid)
-                plan.add(set_attributes=change, expectations=[plan.expected_content(now)])
+            is_shared = _has_links(now) and not is_same_inode
+            if is_shared or not stat.S_ISREG(then.mode) or _permissions(then) != _permissions(now):
+                return False  # permissions have no history, so an inode keeps its own
             plan.set_content(now, self.past.content(then).to_content(), then.mtime_ns)
             if not is_same_inode:
                 plan.copy_xattrs(then.ino, now.number)
@@ -172,7 +185,7 @@ class _Restore:
         return True
 
     def _is_unchanged(self, then: Node, now: Node) -> bool:
-        if stat.S_IFMT(then.mode) != stat.S_IFMT(now.mode):
+        if _permissions(then) != _permissions(now):
             return False
         if not stat.S_ISREG(then.mode):
             return then.symlink_target == now.symlink_target
@@ -184,6 +197,11 @@ class _Restore:
         paths.count += 1
         if self._request.dry_run and len(paths.first) < MAX_LISTED:
             paths.first.append(b"/".join([self._shown_top, *names]) + b"/" * node.is_directory)
+
+
+def _permissions(node: Node) -> tuple[int, int, int]:
+    """With its type."""
+    return node.mode, node.uid, node.gid
 
 
 def _has_links(node: Node) -> bool:

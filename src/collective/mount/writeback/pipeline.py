@@ -24,7 +24,7 @@ from types import TracebackType
 from collective.catalog import Reader
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Unreachable
+from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
@@ -534,6 +534,12 @@ class WriteBack:
                 raise Unreachable("an earlier change waits for its upload", "see `collective pending`")
 
         await queue.finished(tickets, check)
+
+    def check_no_writers(self, request: control_pb2.FlushMountsRequest) -> None:
+        """Raises: Refused if a program has a file at a command's paths open for writing."""
+        for ino in filter(PathScope(self._library, request).has_inode, self.dirty.writers):
+            _, name = self._library.tree.place_of(ino) or (0, b"a file")
+            raise Refused(f"a program has {name.decode(errors='replace')} open for writing")
 
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
         """Return when the home's database shows what programs have done so far at a command's paths. Later changes are
