@@ -216,6 +216,16 @@ async def test_a_file_cut_short_or_gone_is_told_as_corrupt_with_its_reason(
     assert store.status().quarantined_count == 3
 
 
+async def test_the_check_finds_a_file_that_was_replaced_while_open(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    chunk, other = make_chunk(1, 100), make_chunk(2, 100)
+    await store.put_many([(one.id, one.encrypted) for one in (chunk, other)])
+    store.read_hashes(chunk.id)
+    path_of(store, other).rename(path_of(store, chunk))
+    with pytest.raises(Corrupt):
+        store.check(chunk.id)
+    assert not store.has(chunk.id)
+
+
 async def test_a_quarantined_chunk_is_not_back_after_the_next_opening(tmp_path: Path, make_chunk: MakeChunk) -> None:
     chunk = make_chunk(5, 100)
     store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)

@@ -237,18 +237,18 @@ class OpenFile:
         return memory[:size_bytes]
 
     def check(self, id_: bytes) -> None:
-        """Read all of it from the disk, not from its cache, and check every segment. Raises: BrokenFileError,
-        OSError."""
-        os.stat(self._path)  # a descriptor still reads a file that was deleted
+        """Read all of it from the disk, not from its cache, and check every segment. The file is opened anew: this
+        descriptor may lead to one that was deleted or replaced. Raises: BrokenFileError, OSError."""
         size = self.size_bytes
         buffer = memoryview(bytearray(min(size, CHECK_SEGMENTS * ENCRYPTED_SEGMENT_BYTES)))
-        self.uncache()
-        hashes = read_trailer(self.descriptor, id_, size)
-        for start in range(0, size, len(buffer)):
-            part = buffer[: size - start]
-            read_exactly(self.descriptor, part, start)
-            check_segments(part, hashes, start)
-        self.uncache()
+        with OpenFile(self._path, size) as file:
+            file.uncache()
+            hashes = file.hash_list(id_)
+            for start in range(0, size, len(buffer)):
+                part = buffer[: size - start]
+                read_exactly(file.descriptor, part, start)
+                check_segments(part, hashes, start)
+            file.uncache()
 
     def uncache(self) -> None:
         """Let the kernel forget its pages."""
