@@ -226,6 +226,32 @@ async def test_the_check_finds_a_file_that_was_replaced_while_open(store: ChunkS
     assert not store.has(chunk.id)
 
 
+@pytest.mark.parametrize(
+    ("flips", "intact"),
+    [([5], [1, 2]), ([-1], [0, 1, 2]), ([5, ENCRYPTED_SEGMENT_BYTES], [0, 1, 2])],
+    ids=["a segment", "the trailer", "two files"],
+)
+async def test_what_is_intact_of_a_broken_chunk_is_salvaged_also_after_a_restart(
+    tmp_path: Path, make_chunk: MakeChunk, flips: list[int], intact: list[int]
+) -> None:
+    chunk, store = make_chunk(1, 3 * SEGMENT_BYTES - 1), ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    for at in flips:
+        await store.put(chunk.id, chunk.encrypted)
+        content = bytearray(path_of(store, chunk).read_bytes())
+        content[at] ^= 1
+        path_of(store, chunk).write_bytes(content)
+        store.set_aside_broken([chunk.id])
+    await store.close()
+    store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    found = {number: one for number in range(4) if (one := store.salvage(chunk.id, number))}
+    assert [*found] == intact
+    for number, one in found.items():
+        encrypted = chunk.encrypted[number * ENCRYPTED_SEGMENT_BYTES :][:ENCRYPTED_SEGMENT_BYTES]
+        assert one == (encrypted, chunk.hashes, len(chunk.encrypted))
+    assert not store.has(chunk.id)
+    await store.close()
+
+
 async def test_a_quarantined_chunk_is_not_back_after_the_next_opening(tmp_path: Path, make_chunk: MakeChunk) -> None:
     chunk = make_chunk(5, 100)
     store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)

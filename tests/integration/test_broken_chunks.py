@@ -76,6 +76,22 @@ def test_a_flipped_byte_is_found_and_made_good(federation: Federation, film: byt
 
 
 @pytest.mark.long
+def test_two_copies_broken_at_different_places_heal_each_other(
+    federation: Federation, film: bytes, tmp_path: Path
+) -> None:
+    alice, bob = federation.homes["alice"], federation.homes["bob"]
+    name = max((alice.path / "storage").glob("chunks/*/*"), key=lambda path: path.stat().st_size).name
+    paths = [home.path / "storage" / "chunks" / name[:2] / name for home in (alice, bob)]
+    whole = paths[0].read_bytes()
+    for path, at in zip(paths, (100_000, 2_500_000), strict=True):
+        path.write_bytes(whole[:at] + bytes(100) + whole[at + 100 :])
+    alice.ok("get", "/media/film", tmp_path / "got")
+    assert (tmp_path / "got").read_bytes() == film
+    wait_for(lambda: all(path.exists() and path.read_bytes() == whole for path in paths), "both copies to be whole")
+    wait_for(lambda: holders(alice) == ["alice", "bob"], "both copies to be counted again")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("whose", ["alice", "bob"])
 def test_a_new_disk_is_filled_again(federation: Federation, film: bytes, tmp_path: Path, whose: str) -> None:
     """A home that comes back with an empty storage folder does not count what lay there, and gets it back. Its `status`

@@ -355,7 +355,7 @@ async def test_a_list_of_chunks_that_the_owner_lacks_is_fetched_from_the_holder(
     holdings.hold(world.bob.writer, world.store, [layout.version_id])
     world.federation.sync()
 
-    async def read(*asked: Any, hashes: bool) -> tuple[int, int]:
+    async def read(*asked: Any, hashes: bool, salvage: bool) -> tuple[int, int]:
         answer = chunk.hashes + chunk.encrypted
         asked[-1][: len(answer)] = answer
         return len(chunk.hashes), len(answer)

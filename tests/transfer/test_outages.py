@@ -300,7 +300,7 @@ async def test_a_refused_ticket_does_not_make_a_file_damaged(
 async def test_a_damaged_file_waits_shorter_for_a_former_holder_than_for_a_whole_copy(world: World) -> None:
     alice, bob = await world.node("alice"), await world.node("bob")
     await world.put(alice, os.urandom(70_001))
-    alice.store.quarantine(alice.store.chunk_after(b"")[0], "a test")
+    alice.store.delete([alice.store.chunk_after(b"")[0]])
     await bob.stop()
     fetcher = world.fetcher()
     with pytest.raises(Unreachable) as whole:

@@ -166,7 +166,7 @@ async def test_a_node_that_answers_is_not_asked_again_through_its_coordinator(wo
     await world.put(world.behind, os.urandom(CHUNK))
     chunk = world.behind.store.chunk_after(b"")
     assert chunk is not None
-    world.behind.store.quarantine(chunk[0], "a test")
+    world.behind.store.delete([chunk[0]])
 
     async def plainly(
         holder: str, store_id: bytes, version_id: bytes, *, with_content: bool = False
@@ -177,7 +177,7 @@ async def test_a_node_that_answers_is_not_asked_again_through_its_coordinator(wo
 
     fetcher = world.fetcher()
     fetcher.tracker.provider = SimpleNamespace(open=plainly, is_far=lambda domain: False, read_segments=pytest.fail)
-    with pytest.raises(Corrupt, match="no such chunk"):
+    with pytest.raises(Corrupt, match=r"the file is damaged.*no such chunk"):
         await world.read_all(fetcher)
     assert world.streamed == 0
     await fetcher.close()
@@ -285,6 +285,34 @@ async def test_a_node_gives_its_own_coordinator_without_a_ticket_and_nobody_else
             with pytest.raises(Refused):
                 await Connection(raw).ask(lane_pb2.LANE_READ, ask)
         await raw.close()
+
+
+@pytest.mark.parametrize("lane_is_open", [True, False])
+async def test_intact_segments_of_a_broken_chunk_are_read_and_prove_no_copy(
+    world: RelayWorld, lane_is_open: bool
+) -> None:
+    world.lane_is_open, content = lane_is_open, os.urandom(3 * SEGMENT_BYTES - 5)
+    await world.put(world.behind, content)
+    (path,) = world.behind.folder.glob("chunks/*/*")
+    with path.open("r+b") as file:
+        file.write(bytes(100))
+    id_, _ = world.behind.store.chunk_after(b"")
+    world.behind.store.set_aside_broken([id_])
+    fetcher, out = world.fetcher(), memoryview(bytearray(len(content)))
+    source = await fetcher.open(world.reference())
+    await source.fill(0, 1, 2, out[SEGMENT_BYTES:])
+    with pytest.raises(Corrupt) as raised:
+        await source.fill(0, 0, 3, out)
+    assert "conv=noerror,sync" in raised.value.hint
+    assert out == bytes(SEGMENT_BYTES) + content[SEGMENT_BYTES:]
+    holder = Holder("alice.media.collective", b"", b"", world, fetcher.connections, CLOCK)
+    with pytest.raises(NotFound):
+        await holder.read_verified(id_, 0, world.uploaded.pages[0], 1)
+    await world.put(world.behind, os.urandom(CHUNK))  # the next ticket is for this other file
+    holder = Holder("alice.media.collective", b"", b"", world, fetcher.connections, CLOCK)
+    with pytest.raises(NotFound):
+        await holder.read_verified(id_, 0, world.uploaded.pages[0], 1, salvage=True)
+    await fetcher.close()
 
 
 @pytest.mark.parametrize("lane_is_open", [True, False])

@@ -154,6 +154,25 @@ def test_a_broken_stripe_is_reported_and_the_chunk_read_from_the_other_holder(br
     assert holders.sent_bytes.total() < 11 * CHUNK_SIZE_BYTES
 
 
+async def test_a_chunk_that_is_lost_for_good_is_not_transferred_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    async def read_verified(holder: Holder, *place: Any, salvage: bool) -> tuple[bytes, bytes]:
+        asked.append(place[-1])
+        if place[-1] == 2:
+            raise Corrupt("broken")
+        return b"", bytes(ENCRYPTED_SEGMENT_BYTES)
+
+    monkeypatch.setattr(Holder, "read_verified", read_verified)
+    for method in ("holders", "sources"):
+        monkeypatch.setattr(RemoteCopies, method, Mock(return_value=[]))
+    remote, chunk = RemoteCopies(SimpleNamespace(clock=None, own_domain="own"), None, None, None), (ID, 300_000)
+    for _ in range(2):
+        with pytest.raises(Unreachable, match="nowhere to be had"):
+            await anext(remote.bring((b"", b""), [encode_page([ChunkReference(*chunk)])], [chunk], AsyncMock()))
+    assert asked == [0, 1, 2, 2]
+
+
 class TestForwarding:
     """Three chunks of a file, which the first holder has broken."""
 

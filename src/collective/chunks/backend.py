@@ -50,6 +50,14 @@ class ReadOnlyDisk(Misconfigured):
     """The disk takes nothing; what it has can be read."""
 
 
+class IntactSegment(NamedTuple):
+    """A verified segment of a broken chunk, with the chunk's hash list and encrypted size."""
+
+    encrypted: memoryview
+    hashes: bytes
+    chunk_size_bytes: int
+
+
 class StoredChunk(Protocol):
     """A chunk while it is read, as `OpenFile` documents it. A BrokenFileError sets the chunk aside."""
 
@@ -106,6 +114,9 @@ class Backend(Protocol):
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Move a broken chunk to the quarantine, unless it is missing or UNREADABLE, or the disk is read-only."""
+
+    def salvage(self, id_: bytes, segment: int) -> IntactSegment | None:
+        """A segment of a chunk that was set aside; None if it is not intact, or cannot be read."""
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""

@@ -328,6 +328,9 @@ class Bucket:
         self._index.set_aside(id_, reason)
         self._forget(id_)
 
+    def salvage(self, id_: bytes, segment: int) -> None:
+        """Objects that were set aside are not read."""
+
     def set_aside_ids(self) -> set[bytes]:
         return self._index.set_aside_ids()
 

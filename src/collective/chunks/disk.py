@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import FOLDERS, NewChunk, OnFound, OnLost, ReadOnlyDisk
+from collective.chunks.backend import FOLDERS, IntactSegment, NewChunk, OnFound, OnLost, ReadOnlyDisk
 from collective.chunks.chunk_file import (
     Descriptors,
     OpenFile,
@@ -395,6 +395,9 @@ class Disk:
         self.ensure_ours()
         (self.directory / MARKER).stat()  # a disk that is not mounted has lost nothing
         self._quarantine.add(id_, size_bytes, reason, is_pool=bool(self._branches))
+
+    def salvage(self, id_: bytes, segment: int) -> IntactSegment | None:
+        return self._quarantine.salvage(id_, segment)
 
     def set_aside_ids(self) -> set[bytes]:
         """Raises: OSError."""

@@ -11,21 +11,29 @@ import secrets
 import time
 from pathlib import Path
 
-from collective.chunks.backend import FILE_GONE, UNREADABLE, OnFound
+from collective.chunks.backend import FILE_GONE, UNREADABLE, IntactSegment, OnFound
 from collective.chunks.chunk_file import (
     BrokenFileError,
     Descriptors,
     OpenFile,
+    check_segments,
     chunk_path,
+    trailer_of,
     unless_read_only,
+    verified_hashes,
 )
+from collective.chunks.encryption import hash_segments, range_of
 from collective.core.backoff import Backoff
+from collective.core.bounded_map import BoundedMap
+from collective.core.errors import NotFound
 from collective.core.file_lookup import exists
-from collective.core.layout import CHUNK_ID_BYTES
+from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import paths_on_branches
 
 REASONS = "reasons.jsonl"
 RETRY_SECONDS = 2.0  # a node that stops waits for the retry
+BAD_SEGMENT_SECONDS = 600.0  # until it is read again: repairs ask each minute, and a bad sector stalls the disk
+BAD_SEGMENTS_KEPT = 4096  # under a megabyte
 _CHUNK_NAME = re.compile("[0-9a-f]{64}-")  # indexers and file managers leave other names in the folder
 
 
@@ -42,6 +50,7 @@ class Quarantine:
         self._unreadable_changes = 0  # each change ends the back-off
         self._were_unreadable: set[bytes] = set()  # before the disk was opened
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
+        self._bad_until = BoundedMap[tuple[Path, int], float](BAD_SEGMENTS_KEPT)  # by file and segment, monotonic
 
     def load(self) -> None:
         """Read from the log which chunks were unreadable. Raises: OSError."""
@@ -120,6 +129,19 @@ class Quarantine:
             self._unreadable_changes += 1
             self._unreadable[id_] = size_bytes
 
+    def salvage(self, id_: bytes, segment: int) -> IntactSegment | None:
+        """A segment from any file of this chunk that has it intact: in the quarantine, or set aside in place."""
+        for folder in (self._folder, self._directory / f"chunks/{id_[0]:02x}"):
+            for path in folder.glob(f"{id_.hex()}-*"):
+                if self._bad_until.get((path, segment), 0.0) <= time.monotonic():
+                    try:
+                        return _intact_segment(path, id_, segment)
+                    except BrokenFileError:
+                        self._bad_until[path, segment] = time.monotonic() + BAD_SEGMENT_SECONDS
+                    except (OSError, NotFound, ValueError):  # also a name without a size
+                        continue
+        return None
+
     def ids(self, reason: str = "") -> set[bytes]:
         """The ids of all chunks that were ever set aside here, or only for this reason. Raises: OSError."""
         try:
@@ -143,6 +165,21 @@ class Quarantine:
                     return count
                 self._empty_at = state
         return 0
+
+
+def _intact_segment(path: Path, id_: bytes, segment: int) -> IntactSegment:
+    """Raises: BrokenFileError, OSError, NotFound (no such segment), ValueError (the name has no size)."""
+    size = min(int(path.stem.split("-")[1]), MAX_ENCRYPTED_CHUNK_BYTES)
+    with OpenFile(str(path), size) as file:
+        try:
+            hashes = file.hash_list(id_)
+        except BrokenFileError:  # if only the trailer is broken, the segments give the list
+            whole = file.read(memoryview(bytearray(size)), 0, size)
+            hashes = verified_hashes(memoryview(trailer_of(hash_segments(whole))), id_, size)
+        memory = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
+        start, length = range_of(size, segment, 1, memory)
+        check_segments(encrypted := file.read(memory, start, length), hashes, start)
+        return IntactSegment(encrypted, hashes, size)
 
 
 def _is_whole(path: str, id_: bytes, size_bytes: int) -> bool:

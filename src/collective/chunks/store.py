@@ -2,8 +2,8 @@
 
 `put` hashes in a pool thread and gives the bytes to the backend; once they are durable, the chunk enters the index and
 `put` returns. Reading is plain, blocking and thread-safe. A chunk that turns out broken is set
-aside with the reason and counts as absent, so that it can be fetched again. Nothing here knows which chunks are needed:
-that is the business of the caller who deletes.
+aside with the reason and counts as absent, so that it can be fetched again; only `salvage` still reads it. Nothing here
+knows which chunks are needed: that is the business of the caller who deletes.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from collective.chunks.backend import (
     FOLDERS,
     UNREADABLE,
     Backend,
+    IntactSegment,
     NewChunk,
     ReadOnlyDisk,
     StoredChunk,
@@ -310,6 +311,15 @@ class ChunkStore:
     def _open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """None on a busy disk: a cache miss starts a read, which blocks while the disk's queue is full."""
         return None if self.watch.is_busy() else self.backend.open_at_once(id_, size_bytes)
+
+    def salvage(self, id_: bytes, segment: int) -> IntactSegment | None:
+        """A verified segment of a chunk that was set aside; None if it is not intact. Blocks."""
+        with self._lock:
+            if self._missing.size_of(id_) is None:
+                return None
+        with self.watch.timed(), contextlib.suppress(OSError):
+            return self.backend.salvage(id_, segment)
+        return None
 
     def check(self, id_: bytes) -> None:
         """Read the whole chunk from the disk and check every segment. Raises: NotFound, Corrupt (it is set aside)."""

@@ -443,7 +443,8 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " if this home had a bucket before a recovery, start it with that --storage-path;"
-            " else put them again from where they came, or remove them; what is left of them is still readable",
+            " else put them again from where they came, or remove them; to save what is left of one, copy it from a"
+            " mount with `dd if=FILE of=COPY bs=64K conv=noerror,sync` before you empty a quarantine folder",
             "files-lost",
         )
 

@@ -878,6 +878,7 @@ class ReadSegmentsRequest(_message.Message):
     SEGMENT_COUNT_FIELD_NUMBER: _builtins.int
     WITH_HASHES_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    SALVAGE_FIELD_NUMBER: _builtins.int
     signed_ticket: _builtins.bytes
     page_index: _builtins.int
     page: _builtins.bytes
@@ -888,6 +889,8 @@ class ReadSegmentsRequest(_message.Message):
     with_hashes: _builtins.bool
     check: _builtins.bool
     """the node verifies the whole chunk first, as for ReadRequest.check"""
+    salvage: _builtins.bool
+    """as ReadRequest.salvage"""
     @_builtins.property
     def layout(self) -> _feed_pb2.Layout:
         """what the ticket's layout hash covers; other fields are ignored"""
@@ -904,10 +907,11 @@ class ReadSegmentsRequest(_message.Message):
         segment_count: _builtins.int = ...,
         with_hashes: _builtins.bool = ...,
         check: _builtins.bool = ...,
+        salvage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["layout", b"layout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_id", b"chunk_id", "first_segment", b"first_segment", "layout", b"layout", "page", b"page", "page_index", b"page_index", "segment_count", b"segment_count", "signed_ticket", b"signed_ticket", "with_hashes", b"with_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_id", b"chunk_id", "first_segment", b"first_segment", "layout", b"layout", "page", b"page", "page_index", b"page_index", "salvage", b"salvage", "segment_count", b"segment_count", "signed_ticket", b"signed_ticket", "with_hashes", b"with_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

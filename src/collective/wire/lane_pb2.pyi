@@ -705,6 +705,7 @@ class ReadRequest(_message.Message):
     SEGMENT_COUNT_FIELD_NUMBER: _builtins.int
     WITH_HASHES_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    SALVAGE_FIELD_NUMBER: _builtins.int
     handle: _builtins.int
     chunk_id: _builtins.bytes
     first_segment: _builtins.int
@@ -713,6 +714,8 @@ class ReadRequest(_message.Message):
     """the reply's body begins with the chunk's hash list"""
     check: _builtins.bool
     """what came before did not verify: read the whole chunk from the disk and check it first"""
+    salvage: _builtins.bool
+    """if the chunk is set aside: the first of these segments, if that is intact"""
     def __init__(
         self,
         *,
@@ -722,10 +725,11 @@ class ReadRequest(_message.Message):
         segment_count: _builtins.int = ...,
         with_hashes: _builtins.bool = ...,
         check: _builtins.bool = ...,
+        salvage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_id", b"chunk_id", "first_segment", b"first_segment", "handle", b"handle", "segment_count", b"segment_count", "with_hashes", b"with_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_id", b"chunk_id", "first_segment", b"first_segment", "handle", b"handle", "salvage", b"salvage", "segment_count", b"segment_count", "with_hashes", b"with_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

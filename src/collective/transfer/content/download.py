@@ -2,8 +2,8 @@
 
 Holders are asked in order: this home's own, then by how they behaved. A holder that fails or sends bytes that do not
 verify is replaced by the next at once. One that is late stays asked, but the next is asked too (`hedging`), and the
-first good answer counts. Only when all have failed the reader gets an error, with each reason.
-Nothing unverified is ever written to the reader's memory.
+first good answer counts. When all have failed, the run is salvaged segment by segment from their broken copies. Only
+then the reader gets an error, with each reason. Nothing unverified is ever written to the reader's memory.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from collective.core.tasks import finish_in_thread
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
 from collective.transfer.content.hedging import SILENT, HedgedRequest
-from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENTS, Holder, VersionFacts
+from collective.transfer.content.holder import HEDGE_MOST_SECONDS, SMALL_SEGMENTS, Holder, VersionFacts, salvage_segment
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.routes import BUSY_DISK_SECONDS, CALL_TIMEOUT_SECONDS
@@ -60,6 +60,10 @@ ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # no limit in effect: a near home has no line to fill
 FIRST_AHEAD_BYTES = MIB * 5 // 8  # what players read before they show the first picture, and media servers too
+RESCUE_HINT = (
+    "put it again from where it came, or restore an earlier version; to save what is left, copy it from a mount with"
+    " `dd if=FILE of=COPY bs=64K conv=noerror,sync`"
+)
 READ_PART = 4  # a file counts as read after a quarter; media servers read the first bytes of every file
 
 
@@ -478,9 +482,16 @@ class VersionSource:
         failures = await HedgedRequest(self._tracker, self._holders, chunk).run(
             partial(self._read, chunk, first, len(out)), lambda read: self._accept(*read, chunk, first, out)
         )
-        if failures is not None:
-            self._check_right()
-            raise self._read_error(failures)
+        if failures is None:
+            return
+        self._check_right()
+        failed = {self._holders.of(domain): error for domain, error in failures.items()}
+        for segment, start in enumerate(range(0, len(out), SEGMENT_BYTES), first):
+            if (found := await salvage_segment(failed, (chunk.id, chunk.page_index, chunk.page), segment)) is None:
+                raise self._read_error({holder.domain: error for holder, error in failed.items()})
+            holder, hashes, encrypted = found
+            chunk.decrypt(hashes, segment, encrypted, part := out[start : start + SEGMENT_BYTES])
+            self._count(holder.domain, len(part))
 
     def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
         """What a reader gets when all holders have failed."""
@@ -491,7 +502,9 @@ class VersionSource:
         if lacks and all(lacks):  # no member is away that might have it
             if any(self._holders.of(domain).opened is None for domain in whole):  # it gave no ticket
                 return Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
-            return Corrupt(message)
+            return Corrupt(
+                f"the file is damaged: a part is broken or lost at every home ({'; '.join(reasons)})", RESCUE_HINT
+            )
         away_seconds = self._away_seconds(reasons)
         if any(lacks) and not whole:
             away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long

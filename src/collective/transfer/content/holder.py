@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from collective.chunks import HASH_BYTES, chunk_id, hash_segments
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.transfer.content.routes import (
     CALL_TIMEOUT_SECONDS,
@@ -30,6 +31,7 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_SEGMENTS = 4
+HASHES_BYTES = 128 * HASH_BYTES  # the longest hash list, of a chunk of 8 MiB
 RENEW_BEFORE_SECONDS = 300.0  # half of a ticket's time, so that a reader can do without the coordinator for as long
 ENDING_SECONDS = 5.0  # a ticket that ends so soon is shown to no node
 RENEW_AGAIN_SECONDS = 20.0  # after the coordinator did not answer
@@ -200,6 +202,7 @@ class Holder:
         *,
         hashes: bool,
         check: bool = False,
+        salvage: bool = False,
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
     ) -> tuple[int, int]:
         """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes)."""
@@ -207,7 +210,12 @@ class Holder:
         if count > SMALL_SEGMENTS:  # what is small needs no second connection
             turn, self._turn = self._turn, self._turn + 1
         request = lane_pb2.ReadRequest(
-            chunk_id=chunk_id, first_segment=first, segment_count=count, with_hashes=hashes, check=check
+            chunk_id=chunk_id,
+            first_segment=first,
+            segment_count=count,
+            with_hashes=hashes,
+            check=check,
+            salvage=salvage,
         )
         wanted = WantedSegments(request, page_index, page, turn, self.ticket, timeout_seconds)
         for _ in range(TICKETS_TRIED - 1):
@@ -221,6 +229,19 @@ class Holder:
                 if asked.issuperset(node.address for node in (await self._replace(opened)).nodes):
                     raise
         return await self._read(await self.ready(), wanted, into)
+
+    async def read_verified(
+        self, id_: bytes, page_index: int, page: bytes, segment: int, *, salvage: bool = False
+    ) -> tuple[bytes, memoryview]:
+        """The hash list and one encrypted segment, compared with the chunk's id. `salvage`: also of a chunk that is set
+        aside there. Raises: Corrupt if they do not match."""
+        buffer = memoryview(bytearray(HASHES_BYTES + ENCRYPTED_SEGMENT_BYTES))
+        listed, got = await self.read(id_, page_index, page, segment, 1, buffer, hashes=True, salvage=salvage)
+        hashes, encrypted = bytes(buffer[:listed]), buffer[listed:got]
+        wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
+        if chunk_id(hashes) != id_ or hash_segments(encrypted) != wanted:
+            raise Corrupt(f"segment {segment} is not the one that was encrypted")
+        return hashes, encrypted
 
     async def check(self, chunk_id: bytes, page_index: int, page: bytes) -> None:
         """Have it verify a chunk on its disk. Raises: Corrupt when it was broken, and is set aside now."""
@@ -280,3 +301,22 @@ class Holder:
             coding_m=layout.coding.m,
             pages=layout.pages,
         )
+
+
+async def salvage_segment(
+    failures: dict[Holder, CollectiveError], place: tuple[bytes, int, bytes], segment: int
+) -> tuple[Holder, bytes, memoryview] | None:
+    """One segment of a chunk that no holder gave whole: who has it intact, the hash list, and its encrypted bytes.
+
+    Asks the holders in `failures` whose copy is broken or absent. One that fails otherwise gets that error there, and
+    is not asked again. `place`: the chunk's id, and the index and content of its page.
+    """
+    for holder, failure in failures.items():
+        if isinstance(failure, Corrupt | NotFound):
+            try:
+                return holder, *await holder.read_verified(*place, segment, salvage=True)
+            except (Corrupt, NotFound):
+                continue
+            except CollectiveError as error:
+                failures[holder] = error.bare()
+    return None

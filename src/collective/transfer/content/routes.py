@@ -152,5 +152,6 @@ class StreamRoute:
             segment_count=wanted.request.segment_count,
             with_hashes=wanted.request.with_hashes,
             check=wanted.request.check,
+            salvage=wanted.request.salvage,
         )
         return await self.ask(request, into)

@@ -32,6 +32,7 @@ from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
 from collective.net.racing import first_to_succeed
+from collective.transfer.content.holder import HASHES_BYTES
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.routes import BUSY_DISK_SECONDS
 from collective.transfer.nodes.chunk_locator import ChunkLocator
@@ -49,7 +50,6 @@ from collective.wire import control_pb2, lane_pb2
 
 RANGES_PER_MEMBER = 8
 PART_SEGMENTS = 15  # whole segments in one message of the stream: just under 1 MiB
-HASHES_BYTES = 128 * 32  # the longest hash list, of a chunk of 8 MiB
 
 
 class ChunkPrefix(NamedTuple):
@@ -101,7 +101,7 @@ class RelayService:
         self, member: str, node: NodeRecord, request: lane_pb2.ReadRequest, size: int, buffer: memoryview
     ) -> tuple[bytes, memoryview] | None:
         """The hash list and the segments from the disk of a running node. None: the nodes have to be asked."""
-        if self._own_disk is None or request.check or node.status is None:
+        if self._own_disk is None or request.check or request.salvage or node.status is None:
             return None
         run = request.chunk_id, size, request.first_segment, request.segment_count
         async with self._slots[member, node.address.local_part]:
@@ -129,6 +129,7 @@ class RelayService:
                     segment_count=min(PART_SEGMENTS, count - start),
                     with_hashes=request.with_hashes and not start,
                     check=request.check and not start,
+                    salvage=request.salvage,
                 )
                 hashes, encrypted = await self._copy_from_nodes(member, part, size)
                 yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)

@@ -26,7 +26,7 @@ from collective.core.buffers import fresh_buffer
 from collective.core.clock import Clock
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import started_pool
-from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
@@ -129,7 +129,8 @@ class NodeService:
         )
 
     def _is_short(self, request: lane_pb2.ReadRequest) -> bool:
-        return request.segment_count <= SHORT_SEGMENTS and not request.check and not self.limits.limit_reads
+        is_plain = not (request.check or request.salvage or self.limits.limit_reads)
+        return is_plain and request.segment_count <= SHORT_SEGMENTS
 
     def _read_short(
         self,
@@ -154,7 +155,31 @@ class NodeService:
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ReadRequest.FromString(head)
-        size = self._opened_size(caller, request)
+        if request.handle:
+            size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
+        else:
+            self._own_coordinator(caller)
+            size = None
+        try:
+            if size is not None and not self.store.has(request.chunk_id, size):
+                raise no_such_chunk()
+            size, hashes, out = await self._read_stored(caller, request)
+        except (NotFound, Corrupt):
+            if not request.salvage:
+                raise
+            async with self.limits.reading:
+                found = await asyncio.to_thread(self.store.salvage, request.chunk_id, request.first_segment)
+            if found is None or size not in (None, found.chunk_size_bytes):
+                raise
+            size, hashes, out = found.chunk_size_bytes, found.hashes if request.with_hashes else b"", found.encrypted
+        self.served_bytes += len(out)
+        self._uplink.note_reader(caller, self.policy.member_domain)
+        reply = lane_pb2.ReadReply(hash_bytes=len(hashes), sealed_size_bytes=size)
+        return reply.SerializeToString(), (hashes, out)
+
+    async def _read_stored(self, caller: DataCaller, request: lane_pb2.ReadRequest) -> tuple[int, bytes, memoryview]:
+        """The chunk's encrypted size, its hash list if asked for, and the segments. Raises: NotFound, Corrupt."""
+        size = self.store.size_of(request.chunk_id)
         length = run_bytes(size, request.first_segment, request.segment_count)
         if request.check:
             await asyncio.to_thread(self.store.check, request.chunk_id)
@@ -169,20 +194,7 @@ class NodeService:
             await self._limit_cache(request.chunk_id, size)
         if hashes is None:
             hashes = await asyncio.to_thread(self.store.read_hashes, request.chunk_id)
-        self.served_bytes += length
-        self._uplink.note_reader(caller, self.policy.member_domain)
-        reply = lane_pb2.ReadReply(hash_bytes=len(hashes), sealed_size_bytes=size)
-        return reply.SerializeToString(), (hashes, out)
-
-    def _opened_size(self, caller: DataCaller, request: lane_pb2.ReadRequest) -> int:
-        """The encrypted size of a chunk that is here and that the caller may read. Raises: NotFound, Refused."""
-        if request.handle:
-            size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
-            if not self.store.has(request.chunk_id, size):
-                raise no_such_chunk()
-            return size
-        self._own_coordinator(caller)
-        return self.store.size_of(request.chunk_id)
+        return size, hashes, out
 
     async def write(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.WriteRequest.FromString(head)

@@ -23,14 +23,13 @@ from collective.catalog import Catalog, proofs
 from collective.catalog.holdings import is_wanted_at
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.retention.surplus_copies import Version
-from collective.chunks import HASH_BYTES, chunk_id, hash_segments, page_name
+from collective.chunks import page_name
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
-from collective.core.layout import CHUNKS_PER_PAGE, ENCRYPTED_SEGMENT_BYTES, VersionLayout, decode_page, segment_count
+from collective.core.layout import CHUNKS_PER_PAGE, VersionLayout, decode_page, segment_count
 from collective.core.tasks import TasksByKey
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.nodes.relay import HASHES_BYTES
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
@@ -350,19 +349,14 @@ class Examiner:
         """Read one segment with its chunk's hashes, and compare them with the chunk's id."""
         try:
             found = await self._segment_at(holder.domain, question)
-            if found is None:
-                return ChallengeResult.SHOWN  # there is nothing to show: a hole
-            page_index, page, id_, segment = found
-            buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES + HASHES_BYTES))
-            hash_bytes, got = await holder.read(id_, page_index, page, segment, 1, buffer, hashes=True)
-            hashes = bytes(buffer[:hash_bytes])
-            wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
-            matches = chunk_id(hashes) == id_ and hash_segments(buffer[hash_bytes:got]) == wanted
+            if found is not None:  # else there is nothing to show: a hole
+                page_index, page, id_, segment = found
+                await holder.read_verified(id_, page_index, page, segment)
         except (NotFound, Corrupt):
             return ChallengeResult.MISSING
         except CollectiveError:
             return ChallengeResult.SILENCE
-        return ChallengeResult.SHOWN if matches else ChallengeResult.MISSING
+        return ChallengeResult.SHOWN
 
     async def _segment_at(self, domain: str, question: Challenge) -> tuple[int, bytes, bytes, int] | None:
         """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. A page that is not here

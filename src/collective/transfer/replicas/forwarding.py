@@ -1,5 +1,6 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 A large chunk is striped over its idle holders in proportion to their speeds, which measures them without probes.
+A chunk that is whole nowhere is put together from the intact segments of the broken copies, this home's included.
 
 `ChunkRepair` stores them on an own node. `ReplicaSender` forwards them to another assigned home when this home gave up
 its own copy (`--overflow`), has no space for one, or has no storage at all. It also relays chunks from an own node that
@@ -23,6 +24,7 @@ from collective.catalog.holdings import is_missing_here
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import chunk_id, hash_segments
 from collective.core.address import FederatedAddress
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.core.sizes import MIB, by_size
@@ -30,7 +32,7 @@ from collective.core.tasks import end_all, run_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.transfer.content.fetch_window import MOST_FILES
-from collective.transfer.content.holder import Holder
+from collective.transfer.content.holder import Holder, salvage_segment
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import bundles
 from collective.transfer.content.ticket_client import RpcTicketProvider
@@ -49,6 +51,7 @@ LARGE_BYTES = MIB  # from here on a chunk shows the rate of a line, and is strip
 FAST_SPEED = 12_500_000  # bytes per second; no other holder is tried beside a faster line
 LAST_RESORT, FAILED = 1e-3, 1e-6  # as speeds: of a holder that is away or has only a part; of one that failed
 SPEED_KEPT_SECONDS = 120.0  # then a holder that was slow or failed is asked again, which may cost a timeout
+GAPS_KEPT = 16_384  # chunks that could not be salvaged: 3 MB
 
 
 class _NoHolder(Unreachable):
@@ -80,7 +83,7 @@ class _Chunk:
 
     place: tuple[bytes, int, bytes]  # its id, and the index and content of the page that lists it
     encrypted: memoryview
-    failures: dict[Holder, str] = field(default_factory=dict)
+    failures: dict[Holder, CollectiveError] = field(default_factory=dict)
 
     @property
     def size_class(self) -> int:
@@ -101,6 +104,7 @@ class RemoteCopies:
     uplink: Uplink = field(default_factory=Uplink)
     _throughputs: dict[tuple[str, int], _Throughput] = field(default_factory=dict)  # by member and size class
     _reading: Counter[str] = field(default_factory=Counter)  # by member: reads under way
+    _gaps: dict[bytes, int] = field(default_factory=lambda: BoundedMap(GAPS_KEPT))  # chunk -> segment found nowhere
 
     def holders(self, version: Version) -> list[str]:
         """Other members that hold a version."""
@@ -144,9 +148,23 @@ class RemoteCopies:
                         with suppress(CollectiveError):
                             await holder.check(*chunk.place)
             else:
-                reasons = "; ".join(chunk.failures.values()) or "no other copy"
-                raise _NoHolder(f"a lost chunk is nowhere to be had: {reasons}")
+                await self._salvage(version, chunk)
+                await store(id_, chunk.encrypted)
             yield size
+
+    async def _salvage(self, version: Version, chunk: _Chunk) -> None:
+        """Fill a chunk segment by segment. The one that was missing last time comes first, so that the retries of a
+        chunk that is lost for good transfer nothing. Raises: _NoHolder."""
+        id_, own = chunk.place[0], self.catalog.own_domain
+        reasons = "; ".join(f"{one.domain}: {error.message}" for one, error in chunk.failures.items())
+        here = Holder(own, *version, self.provider, self.connections, self.catalog.clock)
+        failures, gap = {here: NotFound("set aside"), **chunk.failures}, self._gaps.get(id_)
+        segments = range(math.ceil(len(chunk.encrypted) / ENCRYPTED_SEGMENT_BYTES))
+        for segment in sorted(segments, key=lambda one: one != gap):
+            if (found := await salvage_segment(failures, chunk.place, segment)) is None:
+                self._gaps[id_] = segment
+                raise _NoHolder(f"a lost chunk is nowhere to be had: {reasons or 'no other copy'}")
+            chunk.encrypted[segment * ENCRYPTED_SEGMENT_BYTES :][:ENCRYPTED_SEGMENT_BYTES] = found[2]
 
     async def _fill(self, chunk: _Chunk, holders: list[Holder], whole: list[str], *, striped: bool) -> list[Holder]:
         """Read a chunk, starting over after a failure. Returns the holders that sent it; [] when all have failed."""
@@ -203,7 +221,7 @@ class RemoteCopies:
         self._throughputs[holder.domain, chunk.size_class] = _Throughput(speed, segments, now + SPEED_KEPT_SECONDS)
 
     def _failed(self, holder: Holder, chunk: _Chunk, error: CollectiveError) -> None:
-        chunk.failures[holder] = f"{holder.domain}: {error.message}"
+        chunk.failures[holder] = error.bare()
         until = self.catalog.clock.monotonic() + SPEED_KEPT_SECONDS
         self._throughputs[holder.domain, chunk.size_class] = _Throughput(FAILED, valid_until=until)
 
