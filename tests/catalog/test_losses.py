@@ -23,7 +23,9 @@ from collective.catalog import Catalog, HeldHere, datastores, holdings
 from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.queries.copy_totals import totals_at
+from collective.catalog.requests.versions import list_versions
 from collective.chunks import compute_layout_hash, page_name
+from collective.core.errors import Conflict
 from collective.core.layout import ChunkReference, encode_page
 from collective.health.component_findings import lost_file_findings
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -299,6 +301,21 @@ def test_all_lost_files_are_counted_and_those_without_a_copy_named(federation: T
     assert "other copies: 290 files" in repaired
     assert "309 files cannot be read" in gone
     assert "known: /media/" in gone
+
+
+def test_a_lost_version_is_marked_and_replaces_no_file(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    (old,) = put_versions(alice, store, 1, [ALICE])
+    path = b"/media/" + old.hex().encode()
+    (new,) = put_versions(alice, store, 1, [ALICE], inode=alice.reader.tree.resolve(path).number)
+    holdings.lose(alice.writer, [(store, old)])
+    assert [version.lost for version in list_versions(alice.writer, path)] == [False, True]
+    with pytest.raises(Conflict, match="no home is known to hold"):
+        commit_path(alice, operation_id(), control_pb2.RestoreVersion(path=path), "")
+    assert alice.reader.tree.resolve(path).version_id == new
+    commit_path(alice, operation_id(), control_pb2.RestoreVersion(path=path, destination=b"/media/rest"), "")
+    assert [version.lost for version in list_versions(alice.writer, b"/media/rest")] == [True]
 
 
 def test_a_portion_of_missing_copies_is_found_without_reading_the_others(federation: TestFederation) -> None:

@@ -63,6 +63,8 @@ def versions(address: str) -> None:
         state = "current" if version.current else f"until {shown_moment(version.replaced_nanoseconds)}"
         if version.removed:
             state += ", removed"
+        if version.lost:
+            state += ", lost: no home is known to hold all of it"
         say(
             f"{version.seq:>12}  {shown_moment(version.mtime_nanoseconds)}  {format_size(version.size_bytes):>10}"
             f"  {version.actor}  {state}"
@@ -91,7 +93,8 @@ def restore(
 ) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file; with --at also a whole folder as it was.
 
-    What is replaced is kept as an earlier version. No data is transferred.
+    What is replaced is kept as an earlier version. No data is transferred. A version that `versions` lists as lost is
+    restored only to a free name.
     """
     check_number("--version", seq, NUMBER_LIMIT)
     if at is not None and seq:
@@ -326,6 +329,7 @@ def _version_dict(version: control_pb2.FileVersion) -> dict[str, object]:
     return {
         "version": version.seq,
         **fields_of(version, "size_bytes", "mtime_nanoseconds", "replaced_nanoseconds", "actor", "current", "removed"),
+        "lost": version.lost,
     }
 
 

@@ -2256,6 +2256,7 @@ class FileVersion(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     CURRENT_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     """seq of the entry that made it * 1024 + place in it: its name within the history"""
     size_bytes: _builtins.int
@@ -2267,6 +2268,8 @@ class FileVersion(_message.Message):
     current: _builtins.bool
     removed: _builtins.bool
     """the file itself is gone"""
+    lost: _builtins.bool
+    """no home is known to hold all of it"""
     def __init__(
         self,
         *,
@@ -2277,10 +2280,11 @@ class FileVersion(_message.Message):
         actor: _builtins.str = ...,
         current: _builtins.bool = ...,
         removed: _builtins.bool = ...,
+        lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "current", b"current", "mtime_nanoseconds", b"mtime_nanoseconds", "removed", b"removed", "replaced_nanoseconds", b"replaced_nanoseconds", "seq", b"seq", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "current", b"current", "lost", b"lost", "mtime_nanoseconds", b"mtime_nanoseconds", "removed", b"removed", "replaced_nanoseconds", b"replaced_nanoseconds", "seq", b"seq", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

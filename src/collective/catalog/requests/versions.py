@@ -14,11 +14,18 @@ from shlex import quote
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
+from collective.catalog.queries.reader import Reader
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
 from collective.catalog.tree.inode_tables import was_file
 from collective.catalog.tree.namespace import located
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
+
+
+def is_lost(reader: Reader, store_id: bytes, version_id: bytes | None) -> bool:
+    """Whether no member is known to hold all of a version; one that is off counts as a holder. A content without a
+    version lies in the tree, and is never lost."""
+    return bool(version_id and not reader.holders(store_id, version_id))
 
 
 def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[control_pb2.FileVersion]:
@@ -27,11 +34,12 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     node = writer.reader.tree.find(path, owner or None)
     found = [_current(writer, store, node)] if node is not None and stat.S_ISREG(node.mode) else []
     query = (
-        "SELECT replaced_change, change, size_bytes, mtime_ns, replaced_ns, actor, removed,"
+        "SELECT replaced_change, change, size_bytes, mtime_ns, replaced_ns, actor, removed, version_id,"
         " CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode IN ({})"
     )
     inodes = _inodes_at(writer, store, names, node)
-    rows = writer.database.rows_in(query, store.store_number, ids=inodes)
+    # by their end: a file that was renamed to the path may be older than the one that it replaced
+    rows = sorted(writer.database.rows_in(query, store.store_number, ids=inodes), key=itemgetter(0), reverse=True)
     found += [
         control_pb2.FileVersion(
             seq=change,
@@ -40,9 +48,9 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
             replaced_nanoseconds=replaced,
             actor=actor,
             removed=bool(removed),
+            lost=is_lost(writer.reader, store.feed_id, id_),
         )
-        # by their end: a file that was renamed to the path may be older than the one that it replaced
-        for _, change, size, mtime, replaced, actor, removed, content in sorted(rows, key=itemgetter(0), reverse=True)
+        for _, change, size, mtime, replaced, actor, removed, id_, content in rows
         if was_file(content)
     ]
     if not found:
@@ -63,6 +71,7 @@ def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.Fi
         node.number,
     )
     current = control_pb2.FileVersion(size_bytes=node.size_bytes, mtime_nanoseconds=node.mtime_ns, current=True)
+    current.lost = is_lost(writer.reader, store.feed_id, node.version_id)
     if row is not None and (row[2], row[3]) == (node.version_id, node.mtime_ns):
         current.seq, current.actor = row[0], row[1]
     return current  # without seq and actor while it is only queued here
@@ -77,7 +86,7 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     """Bring a version back: over what stands there (which becomes a version itself), or to another path.
 
     `seq` 0: the newest that is not current and not empty. Folders that are gone are made. Another file is replaced only
-    where it is named. Raises: NotFound, Conflict, Unreachable.
+    where it is named, and none by a lost version. Raises: NotFound, Conflict, Unreachable.
     """
     content, mtime_ns, inode = _content(plan.writer, plan.store, names, request)
     own_names = names
@@ -103,6 +112,11 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
         raise Conflict(f"{plan.shown(names)} is there and is not a file", "restore it under another name")
     if request.destination.endswith(b"/") and names != own_names:
         raise Conflict(f"{plan.shown(names)} is there already", "give --as a free name, or this one to replace it")
+    if is_lost(plan.writer.reader, plan.store.feed_id, content.version_id):
+        raise Conflict(
+            f"{plan.shown(names)} stays as it is: no home is known to hold all of that version",
+            "choose another of `collective versions` with --version, or restore what is left with --as a free name",
+        )
     plan.set_content(existing, content, mtime_ns)
 
 
