@@ -27,7 +27,7 @@ from collective.catalog.requests.versions import list_versions
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import Conflict
 from collective.core.layout import ChunkReference, encode_page
-from collective.health.component_findings import lost_file_findings
+from collective.health.component_findings import lost_file_findings, lost_files
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -301,6 +301,7 @@ def test_all_lost_files_are_counted_and_those_without_a_copy_named(federation: T
     assert "other copies: 290 files" in repaired
     assert "309 files cannot be read" in gone
     assert "known: /media/" in gone
+    assert lost_files(alice.writer) == sorted(f"/media/{version.hex()}" for version in versions[290:-1])
 
 
 def test_a_lost_version_is_marked_and_replaces_no_file(federation: TestFederation) -> None:

@@ -151,6 +151,7 @@ def test_a_chunk_lost_for_good_leaves_the_rest_readable(federation: Federation, 
     assert status["health"] == "HEALTH_ERR"
     assert any("cannot be read whole" in finding["message"] for finding in status["findings"])
     assert status["datastores"][0]["below_target"] == 1
+    assert status["lost_files"] == ["/media/film"]
     failed = alice.run("get", "/media/film", tmp_path / "got")
     assert failed.code == 1, "there is nobody to wait for"
     assert not (tmp_path / "got").exists()

@@ -51,7 +51,7 @@ def _complete(document: dict[str, Any]) -> dict[str, Any]:
     """Fill in the keys that a coordinator leaves out if it was not restarted since an upgrade."""
     stores = document["datastores"]
     unreadable = any(store.get("unreadable_now") for store in stores)
-    missing: dict[str, Any] = {"available": not unreadable, "notes": [], "transfers": [], "http": ""}
+    missing: dict[str, Any] = {"available": not unreadable, "notes": [], "transfers": [], "http": "", "lost_files": []}
     document = {**missing, "healthy": all(store["healthy"] for store in stores), **document}
     document["peers"] = [{"paths": [], **peer} for peer in document["peers"]]
     counts: dict[str, Any] = {"files_by_copies": {}, "copies_by_member": {}, "opened_by_member": {}}

@@ -216,6 +216,7 @@ def check(verbose: bool) -> None:
             ("Members", [_member(peer) for peer in report["peers"]]),
             ("DataStores", [line for store in report["datastores"] for line in _store(store, report["running"])]),
             ("On their way", [transfer_line(row) for row in report["transfers"]]),
+            ("Files that cannot be read whole", report["lost_files"]),
         ):
             if lines:
                 say("")

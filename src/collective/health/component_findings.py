@@ -33,6 +33,7 @@ SLOW_SECONDS = 1.0  # a film starts with several questions
 SLOW_ANSWERS = 20  # over a minute and a half
 FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
+LOST_LISTED = 10_000  # about a megabyte of a report
 HOME_DISK_INODES = 100  # more than the coordinator's ballast frees
 HOME_DISK_SLOW_SECONDS = 5.0  # a busy disk takes a second or two
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
@@ -433,8 +434,8 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             "warning", f"being made whole from other copies: {format_count(held, 'file')}", why, "files-repaired"
         )
     if gone:
-        paths = [writer.reader.tree.committed().path_of_version(*version) for version in examples]
-        named = b", ".join(paths).decode(errors="replace") + (", …" if gone > NAMED_AT_MOST else "")
+        more = ", … (`collective health -v` lists them)" if gone > NAMED_AT_MOST else ""
+        named = ", ".join(_paths_of(writer, examples)) + more
         yield Finding(
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
@@ -447,6 +448,16 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             " mount with `dd if=FILE of=COPY bs=64K conv=noerror,sync` before you empty a quarantine folder",
             "files-lost",
         )
+
+
+def lost_files(writer: FeedWriter) -> list[str]:
+    """The paths of the first `LOST_LISTED` files that cannot be read whole. Not for event loops."""
+    return sorted(_paths_of(writer, holdings.count_lost(writer, LOST_LISTED)[2]))
+
+
+def _paths_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> list[str]:
+    tree = writer.reader.tree.committed()
+    return [tree.path_of_version(*version).decode(errors="replace") for version in versions]
 
 
 def checking_findings(copies: int) -> Iterable[Finding]:

@@ -24,6 +24,7 @@ from collective.health.component_findings import (
     invited_members,
     invited_notes,
     lost_file_findings,
+    lost_files,
     member_node_findings,
     node_findings,
     peer_findings,
@@ -98,6 +99,8 @@ class StatusService:
     async def status(self, caller: Caller, request: control_pb2.StatusRequest) -> control_pb2.StatusReply:
         """The report as one JSON document."""
         report = await self.look()
+        has_lost = any(finding["kind"] == "files-lost" for finding in report["findings"])
+        report["lost_files"] = await asyncio.to_thread(lost_files, self.catalog.writer) if has_lost else []
         if request.connections:
             report["connections"] = [
                 {"peer": peer["member"], "endpoint": peer["endpoint"], "connected": peer["connected"]}
