@@ -148,6 +148,11 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
             "bad",
             "1\u00a0file can be read again when a home or disk answers that is off now.",
         ),
+        (
+            {"datastores": [store("/m", unreadable_now=1, without_holder=1)]},
+            "bad",
+            "Some files cannot be read: no home is known to hold all of their content.",
+        ),
         ({"findings": [finding("error", "a", "b", "files-lost")]}, "bad", "Some files cannot be read whole."),
         ({"datastores": [store("/m", unreadable_now=None)], "available": None}, "quiet", "The state is not known yet."),
         ({"datastores": []}, "good", "Everything is safe."),

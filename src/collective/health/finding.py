@@ -68,6 +68,8 @@ def read_problem(report: Mapping[str, Any], unreadable: str = "") -> str:
     if any(one.get("kind") == "files-lost" for one in report["findings"]):
         return "Some files cannot be read whole."
     if unreadable or report["available"] is False:
+        if any(store.get("without_holder") and store["readable"] for store in report.get("datastores", ())):
+            return "Some files cannot be read: no home is known to hold all of their content."
         return f"{unreadable or 'Some files'} can be read again when a home or disk answers that is off now."
     if report.get("doubt"):
         return "This home's database is being recovered. Files that it lacks cannot be read now."

@@ -273,6 +273,7 @@ class StatusService:
             "being_checked": being_checked,
             "below_target_now": safety.below_target_now,
             "unreadable_now": safety.unreadable_now,
+            "without_holder": safety.without_holder,
             "unreadable_at_most": safety.unreadable_at_most,
             "available": safety.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
