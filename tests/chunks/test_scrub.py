@@ -74,6 +74,10 @@ async def test_the_walk_goes_on_where_it_stood_before_a_restart(
     assert (check.call_count, scrubber.position) == (3, chunks[9].id)
 
 
+def monthly(store: ChunkStore) -> Scrubber:
+    return Scrubber(store, node.SCRUB_BYTES_PER_SECOND, node.SCRUB_ROUND_SECONDS)
+
+
 async def test_a_node_that_is_stopped_after_each_chunk_checks_all_of_them(
     store: ChunkStore, check: Mock, make_chunk: MakeChunk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,7 +93,7 @@ async def test_a_node_that_is_stopped_after_each_chunk_checks_all_of_them(
     for _ in chunks:
         started_with = check.call_count
         with pytest.raises(asyncio.CancelledError):
-            await node._scrub(store, tmp_path / "node-01.checked", clock, SILENT)
+            await node._scrub(monthly(store), tmp_path / "node-01.checked", clock, SILENT)
     assert [call.args[0] for call in check.call_args_list] == [chunk.id for chunk in chunks]
 
 
@@ -97,7 +101,7 @@ async def test_a_disk_is_read_once_a_month_whatever_the_restarts_and_when_its_no
     store: ChunkStore, check: Mock, make_chunk: MakeChunk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await filled(store, make_chunk, 3)
-    clock, note = ManualClock(), tmp_path / "node-01.checked"
+    clock, note, finished = ManualClock(), tmp_path / "node-01.checked", []
 
     async def rounds_after(days: int) -> float:
         """Of all runs, when the node has run so much longer."""
@@ -110,10 +114,12 @@ async def test_a_disk_is_read_once_a_month_whatever_the_restarts_and_when_its_no
 
         monkeypatch.setattr(node, "sleep_about", half_a_day)
         with pytest.raises(asyncio.CancelledError):
-            await node._scrub(store, note, clock, SILENT)
+            await node._scrub(scrubber := monthly(store), note, clock, SILENT)
+        finished.append(scrubber.state().finished_at)
         return check.call_count / 3
 
     assert [await rounds_after(days) for days in (10, 10, 10, 2, 20)] == [1, 1, 1, 2, 2]
+    assert 0 < finished[0] == finished[2] < finished[3] == finished[4]
     note.unlink()
     assert await rounds_after(2) == 3
 

@@ -64,6 +64,7 @@ PRINTS = (  # in an order in which each finds what it prints
     ("enroll token", "--as", STEERS),
     ("enroll revoke", STEERS),
     ("node list",),
+    ("node scrub",),
     ("node drain", STEERS),
     ("node remove", STEERS),
     ("layout show",),

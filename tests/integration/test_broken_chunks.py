@@ -76,6 +76,16 @@ def test_a_flipped_byte_is_found_and_made_good(federation: Federation, film: byt
 
 
 @pytest.mark.long
+def test_a_check_is_started_by_a_command_and_its_end_is_shown(federation: Federation) -> None:
+    alice = federation.found("alice")
+    (alice.path / "node-01.checked").write_text(" 864000")
+    alice.start()
+    assert "background check: no finished round known; next in" in alice.run("health", "-v").out
+    alice.ok("node", "scrub")
+    wait_for(lambda: "background check: last finished" in alice.run("health", "-v").out, "a round to end")
+
+
+@pytest.mark.long
 def test_two_copies_broken_at_different_places_heal_each_other(
     federation: Federation, film: bytes, tmp_path: Path
 ) -> None:

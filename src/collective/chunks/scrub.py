@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from collective.chunks.store import ChunkStore
 from collective.core.disk_errors import is_shortage
 from collective.core.errors import CollectiveError, NotFound
+from collective.wire import lane_pb2
 
 SAVED_SECONDS = 10.0  # after a pause, at most so much reading is caught up with
 
@@ -26,6 +27,7 @@ class Scrubber:
 
     `bytes_per_second` bounds the reading. `position` is the id checked last (b"" between two rounds). A round
     begins `round_seconds` after the one before began, or at its end if that is later; `wait_seconds` is the time left.
+    `finished_at` is when the last round ended, in seconds since 1970; 0 if that is not known.
     """
 
     store: ChunkStore
@@ -33,11 +35,21 @@ class Scrubber:
     round_seconds: float = 0.0
     position: bytes = b""
     wait_seconds: float = 0.0
+    finished_at: float = 0.0
     _last: float | None = None
     _allowance: float = 0.0
 
-    def tick(self, now: float, limit: int = 64) -> list[ScrubFailure]:
-        """Check chunks while the allowance lasts, at most `limit` and not past the walk's end. `now` monotonic.
+    def state(self) -> lane_pb2.ScrubState:
+        """Ids are hashes, so the position shows how much of a round is done."""
+        return lane_pb2.ScrubState(
+            done_share=int.from_bytes(self.position[:4]) / 2**32,
+            wait_seconds=0.0 if self.position else self.wait_seconds,
+            finished_at=self.finished_at,
+        )
+
+    def tick(self, now: float, limit: int = 64, wall: float = 0.0) -> list[ScrubFailure]:
+        """Check chunks while the allowance lasts, at most `limit` and not past the walk's end. `now` monotonic, `wall`
+        in seconds since 1970.
 
         Blocks on the disk: call it from a thread.
         """
@@ -61,7 +73,7 @@ class Scrubber:
                 self.wait_seconds = self.round_seconds
             following = self.store.chunk_after(self.position)
             if following is None:
-                self.position = b""
+                self.position, self.finished_at = b"", wall
                 break
             self.position, size = following
             self._allowance -= size

@@ -46,6 +46,7 @@ NODE_DATA_ADDRESS = "127.0.0.1:8003"
     table={
         "list": ("storage:list_command", "show this home's storage nodes"),
         "drain": ("storage:drain", "move all data of a node to the others"),
+        "scrub": ("storage:scrub", "have the disks checked now"),
         "remove": ("storage:remove", "take an empty node out of this home"),
     },
 )
@@ -99,7 +100,7 @@ def node(
 ) -> None:
     """Run a storage node on a further disk or machine, after `collective enroll` there.
 
-    `list`, `drain` and `remove` are typed at the coordinator instead, and start nothing.
+    `list`, `drain` and `remove` are typed at the coordinator instead, `scrub` at a node's machine. They start nothing.
     """
     if context.invoked_subcommand:
         typed = [name for name in context.params if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]

@@ -21,9 +21,10 @@ from collective.cli.report_text import (
     safety_lines,
     transfer_line,
 )
+from collective.cli.times import shown_minute
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_count, format_size, format_span
 from collective.core.unsent_count import format_unsent
 from collective.daemon.runtime import run
 from collective.health.finding import UNKNOWN, exit_code, headline, summary
@@ -230,7 +231,18 @@ def _processes(report: dict[str, Any]) -> list[str]:
     if report["http"]:
         pages = f", metrics at http://{reached_from_here(*parse_host_port(report['http']))}/metrics"
     coordinator = f"{report['address']}  {'running' if report['running'] else 'not running'}{pages}"
-    return [coordinator, *map(_node_line, report["nodes"]), *map(_mount_line, report["mounts"])]
+    nodes = (line for node in report["nodes"] for line in (_node_line(node), *_scrub_lines(node.get("scrub"))))
+    return [coordinator, *nodes, *map(_mount_line, report["mounts"])]
+
+
+def _scrub_lines(scrub: dict[str, float] | None) -> list[str]:
+    """No line for a bucket, or a node of an earlier release."""
+    if scrub is None:
+        return []
+    last = f"last finished {shown_minute(scrub['finished_at'])}" if scrub["finished_at"] else "no finished round known"
+    if scrub["wait_seconds"]:
+        return [f"  background check: {last}; next in {format_span(scrub['wait_seconds'])}, or: collective node scrub"]
+    return [f"  background check: {int(100 * scrub['done_share'])} % done; {last}"]
 
 
 def _member(peer: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""`df`, `layout show`, `node list | drain | remove`, `pin` and `unpin`: where data lies, and how much room is left."""
+"""`df`, `layout show`, `node list | drain | scrub | remove`, `pin`, `unpin`: where data lies, and what room is left."""
 
 from __future__ import annotations
 
@@ -34,6 +34,20 @@ def list_command() -> None:
     """Show this home's storage nodes: where they keep their data, how much, and whether they answer."""
     report = ask_report(current_folder())
     print_result({"running": report["running"], "nodes": report["nodes"]}, _node_lines(report))
+
+
+@click.command()
+def scrub() -> None:
+    """Start the background check of the storage nodes that run from this home's folder.
+
+    They read and verify all their chunks. A round that is under way ends first. `health -v` shows the progress.
+    """
+    home = current_folder()
+    if not (nodes := sorted(note.stem for note in home.path.glob("*.disk"))):
+        raise NotFound(f"no storage node with a disk runs from {home.path}", "type this on the node's machine")
+    for name in nodes:
+        (home.path / f"{name}.checked").unlink(missing_ok=True)
+        say(f"{name} starts its next background check within seconds, or when it is started.")
 
 
 @click.command()

@@ -97,7 +97,7 @@ async def run_node(
     opening = asyncio.create_task(_open_store(home, settings, credentials, clock))
     store = await _opened(opening, settings.storage_path, partial(registration.report_problem, places))
 
-    watch = LoopWatch(clock, observer)
+    watch, scrubber = LoopWatch(clock, observer), Scrubber(store, SCRUB_BYTES_PER_SECOND, SCRUB_ROUND_SECONDS)
     service = NodeService(
         store,
         policy,
@@ -110,6 +110,7 @@ async def run_node(
         lambda untrusted: trust.set_untrusted(
             untrusted.members, [(machine.member, machine.key_hash) for machine in untrusted.machines]
         ),
+        scrubber.state if store.backend.is_scrubbed else None,
     )
     server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:
@@ -130,7 +131,7 @@ async def run_node(
             ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
             background = [
                 registering,
-                group.create_task(_scrub(store, home.path / f"{settings.name}.checked", clock, observer)),
+                group.create_task(_scrub(scrubber, home.path / f"{settings.name}.checked", clock, observer)),
                 group.create_task(watch.run()),
                 group.create_task(stay_renewed(credentials, trust, home.identity, clock, observer)),
             ]
@@ -154,26 +155,28 @@ async def _opened(
     return opening.result()
 
 
-async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer) -> None:
+async def _scrub(scrubber: Scrubber, note: Path, clock: Clock, observer: Observer) -> None:
     """Verify every stored chunk once a month, at a low rate, and quarantine broken ones. The file `note` keeps the
-    position and the time until the next round over a restart; deleting it starts that round.
+    position, the time until the next round and the end of the last over a restart; deleting it starts the next round.
 
     Raises: Misconfigured when the store has to be reopened, as after a disk was away.
     """
-    scrubber, noted_at = Scrubber(store, SCRUB_BYTES_PER_SECOND, SCRUB_ROUND_SECONDS), clock.monotonic()
+    store, noted_at = scrubber.store, clock.monotonic()
     with suppress(ValueError):
-        position, _, wait = text_or_empty(note).partition(" ")
+        position, wait, finished, *_ = *text_or_empty(note).split(" "), "", ""
         scrubber.position, scrubber.wait_seconds = bytes.fromhex(position), min(int(wait or 0), SCRUB_ROUND_SECONDS)
+        scrubber.finished_at = int(finished or 0)
 
     def keep_position() -> None:
         with suppress(OSError):  # on a full disk it stays as it was
-            replace_file(note, f"{scrubber.position.hex()} {scrubber.wait_seconds:.0f}".encode(), synced=False)
+            text = f"{scrubber.position.hex()} {scrubber.wait_seconds:.0f} {scrubber.finished_at:.0f}"
+            replace_file(note, text.encode(), synced=False)
 
     try:
         while True:
             await asyncio.to_thread(store.look)
             if store.backend.is_scrubbed:
-                for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
+                for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS, clock.wall()):
                     observer.error("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
             if is_removed := not note.exists():
                 scrubber.wait_seconds = 0.0

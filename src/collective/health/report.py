@@ -220,6 +220,10 @@ class StatusService:
                 "storage_path": status.storage_path,
                 "loop": holds_document(status.loop),
             }
+            if status.HasField("scrub"):
+                row["scrub"] = {
+                    key: getattr(status.scrub, key) for key in ("done_share", "wait_seconds", "finished_at")
+                }
         return row
 
     def _peer(self, domain: str, state: PeerState, invited: Set[str]) -> dict[str, object]:

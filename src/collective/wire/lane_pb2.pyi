@@ -1179,6 +1179,7 @@ class NodeStatusReply(_message.Message):
     STORE_FAULT_FIELD_NUMBER: _builtins.int
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     READ_BYTES_FIELD_NUMBER: _builtins.int
+    SCRUB_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1215,6 +1216,10 @@ class NodeStatusReply(_message.Message):
 
     @_builtins.property
     def loop(self) -> Global___LoopHolds: ...
+    @_builtins.property
+    def scrub(self) -> Global___ScrubState:
+        """absent for a bucket"""
+
     def __init__(
         self,
         *,
@@ -1240,14 +1245,45 @@ class NodeStatusReply(_message.Message):
         store_fault: Global___StoreFault.ValueType = ...,
         copied_bytes: _builtins.int = ...,
         read_bytes: _builtins.int = ...,
+        scrub: Global___ScrubState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatusReply: _TypeAlias = NodeStatusReply  # noqa: Y015
+
+@_typing.final
+class ScrubState(_message.Message):
+    """The background check of a disk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DONE_SHARE_FIELD_NUMBER: _builtins.int
+    WAIT_SECONDS_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_FIELD_NUMBER: _builtins.int
+    done_share: _builtins.float
+    """of the round under way, from 0 to 1"""
+    wait_seconds: _builtins.float
+    """of running time until the next round; 0 during a round"""
+    finished_at: _builtins.float
+    """the end of the last round, in seconds since 1970; 0: not known"""
+    def __init__(
+        self,
+        *,
+        done_share: _builtins.float = ...,
+        wait_seconds: _builtins.float = ...,
+        finished_at: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done_share", b"done_share", "finished_at", b"finished_at", "wait_seconds", b"wait_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubState: _TypeAlias = ScrubState  # noqa: Y015
 
 @_typing.final
 class LoopHolds(_message.Message):

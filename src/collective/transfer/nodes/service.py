@@ -85,6 +85,7 @@ class NodeService:
     loop: Callable[[], lane_pb2.LoopHolds]
     limits: NodeLimits = field(default_factory=NodeLimits)
     shut_out: Callable[[lane_pb2.Untrusted], None] = lambda untrusted: None
+    scrub: Callable[[], lane_pb2.ScrubState] | None = None
     served_bytes: int = 0
     received_bytes: int = 0
     _written: dict[bytes, int] = field(default_factory=lambda: BoundedMap(UPLOADS_KEPT))  # upload id -> encrypted bytes
@@ -385,6 +386,8 @@ class NodeService:
         status.storage_path = self.storage_path
         status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_PER_REPLY))
         status.loop.CopyFrom(self.loop())
+        if self.scrub is not None:
+            status.scrub.CopyFrom(self.scrub())
         return status
 
     async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
