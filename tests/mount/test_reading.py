@@ -220,6 +220,23 @@ async def test_an_error_reaches_its_readers_and_is_not_remembered(
     assert bytes(await reader.read(content, 0, 4096)) == data[:4096]
 
 
+async def test_a_lost_segment_fails_only_the_reads_that_need_it(
+    reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def begin(chunk_index: int, first: int, count: int) -> None:
+        if chunk_index == 1 and first <= 40 < first + count:
+            raise Corrupt("the file is damaged")
+
+    monkeypatch.setattr(sources, "begin", begin)
+    content, failed = reader.open(film), []
+    for offset in range(0, 16 * MIB, 64 * KIB):
+        try:
+            await reader.read(content, offset, 64 * KIB)
+        except Corrupt:
+            failed.append(offset)
+    assert failed == [8 * MIB + 40 * 64 * KIB]
+
+
 async def test_a_failed_fetch_ahead_is_tried_again_by_its_reader(
     reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:

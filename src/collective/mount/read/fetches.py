@@ -202,14 +202,19 @@ class Fetches:
             if not other.expired():
                 other.reschedule(self._now() + seconds)
 
-    async def wait_for(self, slot: Slot, needed: int) -> None:
-        """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""
+    async def wait_for(self, slot: Slot, needed: int) -> bool:
+        """Wait for the fetches that bring `needed`. Returns whether one met damage that may lie outside `needed`.
+        Raises any other error of a demanded one."""
         fetches = [fetch for fetch, (_, filled) in self._running.items() if filled is slot and fetch.mask & needed]
         await asyncio.wait([fetch.done for fetch in fetches])
+        is_damaged = False
         for fetch in fetches:
             error = fetch.done.result()
-            if error is not None and not fetch.ahead:
+            if isinstance(error, Corrupt) and fetch.mask & ~needed:
+                is_damaged = True
+            elif error is not None and not fetch.ahead:
                 raise error.bare()
+        return is_damaged
 
     async def pin(self, content: Content, index: int) -> Slot:
         """The slot of a block, once the cache has room for it; it stays until `unpin`."""

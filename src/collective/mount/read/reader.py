@@ -25,7 +25,7 @@ from collective.mount.library_interface import ReadStatistics, Source, Sources
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
-from collective.mount.read.read_ahead import RUN_BYTES, Stream
+from collective.mount.read.read_ahead import RUN_BYTES, Span, Stream
 from collective.mount.read.retry import MOST_RETRIED, Retries
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
 from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReadCache
@@ -297,7 +297,7 @@ class ContentReader:
     async def _part(self, content: Content, source: Source, stream: Stream, start: int, end: int) -> memoryview:
         """The bytes `start` to `end`, which lie in one block."""
         index = start // content.block_bytes
-        needed = content.segments(index, start, end)
+        needed, near_damage = content.segments(index, start, end), False
         slot = await self._fetches.pin(content, index)
         try:
             if not index and slot.absent(segment_mask(0, 1)):
@@ -306,10 +306,12 @@ class ContentReader:
             while not slot.holds(needed):
                 if slot.absent(needed):
                     span = content.readahead.demand(stream, start, end, step_of(source))
+                    if near_damage:  # a lost segment must not fail its neighbours
+                        span = Span(start, end, span.is_copy)
                     in_order = stream.proven >= RUN_BYTES
                     self._fetches.launch(content, source, slot, span, ahead=False, in_turn=in_order)
                 self._fetches.fetch_ahead(content)
-                await self._fetches.wait_for(slot, needed)
+                near_damage |= await self._fetches.wait_for(slot, needed)
             self._fetches.fetch_ahead(content)
             return self._touch(content, slot, start, end)
         finally:
