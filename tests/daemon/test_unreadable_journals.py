@@ -99,7 +99,7 @@ def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolde
 
 def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
     with unreadable(home.mounts / "journal-1"), pytest.raises(Unreachable, match="cannot be listed"):
-        recover(home.mounts / "journal-1", b"boot", SILENT)
+        recover(home.mounts / "journal-1", SILENT)
 
 
 def test_status_does_without_the_records_of_mounts(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:

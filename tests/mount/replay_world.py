@@ -31,6 +31,7 @@ from collective.mount.journal.space import JournalSettings
 from collective.mount.library_interface import Space
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.recovery import drop_damaged_files
 from collective.mount.writeback.storage_need import StorageNeed
 from collective.wire import feed_pb2, submit_pb2
 
@@ -245,6 +246,7 @@ async def mounted(
     )
     try:
         mount = Mount(world, journal, dirty, committer, replay, clock, settled)
+        drop_damaged_files(journal)
         mount.pending = {record.seq for record in replay.recover()}
         async with replay:
             yield mount

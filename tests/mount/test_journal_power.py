@@ -68,7 +68,7 @@ class Disk:
 
 def open_journal(folder: Path, settings: JournalSettings = SETTINGS) -> Journal:
     folder.mkdir()
-    return Journal(folder, settings, recover(folder, b"boot", SILENT), b"boot", SILENT)
+    return Journal(folder, settings, recover(folder, SILENT), b"boot", SILENT)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -121,7 +121,7 @@ async def test_a_power_failure_takes_nothing_that_was_synced(
     await journal.close()
     assert failures
     for left, want, over in failures:
-        recovered = recover(left, b"another boot", SILENT)
+        recovered = recover(left, SILENT)
         found = {record.seq for record in recovered.records}
         for segment in recovered.segments:
             segment.close()

@@ -592,13 +592,14 @@ async def test_a_damaged_content_keeps_nothing_else_from_going(world: World, mon
         mount.truncate(number, 4000)
         mount.closed(number)
         await mount.put(b"other", b"other")
-        mount.journal.write_held()
+        await mount.journal.sync()
+        mount.journal._sync.write_mark()
         copy = world.killed()
     (segment, *_) = sorted(copy.rglob("*.segment"))
     os.truncate(segment, segment.stat().st_size - 299 * KIB)
     async with mounted(world, journals=copy) as again:
         await until(lambda: world.listing().get(b"other") == b"other")
-        assert again.replay.trouble
+        assert again.journal.damage
 
 
 @pytest.mark.parametrize("create_seq", [2, 3, 99])

@@ -13,7 +13,7 @@ from collective.daemon.commands.many_files import portions
 from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
-from collective.daemon.unsent_changes import read_unsent
+from collective.daemon.unsent_changes import read_waiting
 from collective.mount.journal.directory import unfinished_journals, unreadable_journals
 from collective.wire import control_pb2
 
@@ -75,5 +75,5 @@ def _noting_unsent(home: HomeFolder) -> Iterator[None]:
     except CollectiveError as error:  # no coordinator, or an older one
         if home.client_name and isinstance(error, Unreachable):  # the next call would take as long to fail
             raise
-        if read_unsent(home.mounts):
+        if read_waiting(home.mounts):
             note("this command does not see a mount's unsent changes; `collective pending` lists them")

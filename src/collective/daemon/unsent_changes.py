@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import time
 from collections.abc import Sequence
@@ -24,13 +25,15 @@ from collective.core.file_lookup import exists
 from collective.core.processes import process_start
 from collective.core.unsent_count import LISTED_CHANGES
 from collective.core.whole_files import replace_file
-from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
+from collective.mount.journal.directory import damage_folders, journal_path, newest_record, unfinished_journals
+from collective.mount.journal.recovery import Damage
 from collective.mount.writeback.described import ChangeDescription
 
 FILE = "unsent.json"
 DISCARD_SECONDS = 10.0  # a journal's process looks once a second, and may just be starting
 POLL_SECONDS = 0.1
 FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
+NAMED_FILES = 5  # in a warning; `pending` lists more
 
 
 @dataclass(frozen=True)
@@ -68,6 +71,27 @@ class _OnFullDisk(UnsentJournal):
 
     reason = "the disk of the mount's journal is full"
     hint = "make room on the disk of the home"
+
+
+@dataclass(frozen=True)
+class _Lost(UnsentJournal):
+    """The changes that a damaged journal has lost. `changes` is 0 if `listed` has those that it may have lost."""
+
+    folder: Path = Path()
+
+    @property
+    def reason(self) -> str:
+        paths = list(dict.fromkeys(one.path for one in self.listed))
+        named = ", ".join(paths[:NAMED_FILES]) + (" and more" if paths[NAMED_FILES:] else "")
+        verb = "has lost" if self.changes else "may have lost"
+        return f"a mount's journal was damaged on the disk, and {verb} what was written to {named or 'any file'}"
+
+    @property
+    def hint(self) -> str:
+        return (
+            f"check the disk (`dmesg`), and write {'these files' if self.changes else 'what is missing or outdated'}"
+            f" again; then delete the damaged journal, which ends this warning: rm -r {shlex.quote(str(self.folder))}"
+        )
 
 
 class UnsentRecord:
@@ -117,7 +141,23 @@ class UnsentRecord:
                 self._path.unlink()
 
 
+def note_damage(damage: Damage, lost: Sequence[ChangeDescription], now_milliseconds: int) -> None:
+    """Name the `lost` files in the folder of a damaged journal. Of one that was cut, name all that its last process had
+    not sent; so call it before the next `UnsentRecord.write`."""
+    before = (_read(damage.folder.parent / FILE) if damage.is_cut else None) or UnsentJournal()
+    listed = [replace(one, reason="", hint="", number=0) for one in (*lost, *before.listed)]
+    record = UnsentRecord(damage.folder, "")
+    record.note(0 if damage.is_cut else len(lost), sum(one.size_bytes for one in lost), listed, now_milliseconds)
+    record.write()
+
+
 def read_unsent(mounts: Path) -> list[UnsentJournal]:
+    """`read_waiting`, and what damaged journals have lost. Raises: Unreachable (the disk)."""
+    lost = (_Lost(**vars(_read(path / FILE) or UnsentJournal()), folder=path) for path in damage_folders(mounts))
+    return [*read_waiting(mounts), *lost]
+
+
+def read_waiting(mounts: Path) -> list[UnsentJournal]:
     """The journals of a home that hold something for the library. Raises: Unreachable (the disk)."""
     found = []
     for number, taken in sorted(unfinished_journals(mounts).items()):
@@ -134,7 +174,7 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
 
 def count_unsent(mounts: Path) -> int:
     """How many changes the journals hold, for `format_unsent`; one for a journal that was not counted."""
-    return sum(journal.changes or 1 for journal in read_unsent(mounts))
+    return sum(journal.changes or 1 for journal in read_waiting(mounts))
 
 
 def discardable(journal: UnsentJournal) -> set[int]:

@@ -36,6 +36,7 @@ from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.described import ChangeDescription
 from collective.mount.writeback.dirty_files import DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.recovery import drop_damaged_files
 from collective.mount.writeback.storage_need import StorageNeed
 from collective.mount.writeback.unsent import describe
 from collective.wire import control_pb2
@@ -91,12 +92,15 @@ class Writer:
         self.changes = TreeChanges(
             view, commits, leases, numbers, author, self.files, self.write_back, self._rules, wall_ns
         )
+        lost = drop_damaged_files(journal)
         recovered = self.write_back.recover()
         with library.database.read_transaction():  # the last batch of a dead mount may be committed at any moment
             for record in recovered:
                 if not library.has_change(record.operation.id):
                     with suppress(NotFound, Refused):  # an unknown or unreadable DataStore: the change waits, unseen
                         view.overlay.apply(record.seq, view.store(record.store_id), record.operation, wall_ns())
+        self.lost = describe(lost, library, view.store, view.place_of, {})
+        """The files whose changes were dropped, since the journal was damaged."""
         journal.recovered = ()  # else they take memory for as long as the mount runs
         self.to_claim, self.give_up = self.write_back.to_claim, leases.give_up
         self.waiting_bytes, self.base_versions = dirty.need.taken_bytes, dirty.base_versions

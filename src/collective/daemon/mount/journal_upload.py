@@ -19,7 +19,7 @@ from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import LogObserver
-from collective.daemon.unsent_changes import UnsentRecord
+from collective.daemon.unsent_changes import UnsentRecord, note_damage
 from collective.mount.coordinator_interface import Author
 from collective.mount.journal.directory import JournalFolder, unfinished_journals
 from collective.mount.journal.journal import Journal
@@ -115,6 +115,8 @@ async def _writing(
     author = Author(identity.member_domain, str(identity.address))
     committer = CoordinatorClient(side, folder.number, clock, observer)
     writer = Writer(side.reader, reader, committer, journal, author, clock, observer)
+    if journal.damage is not None:
+        note_damage(journal.damage, writer.lost, int(clock.wall() * 1000))
     record = UnsentRecord(folder.path, mountpoint)
 
     def note() -> None:

@@ -27,7 +27,7 @@ from collective.core.file_lookup import list_folder
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
-from collective.mount.journal.recovery import recover
+from collective.mount.journal.recovery import DAMAGE_PREFIX, recover
 from collective.mount.journal.segments import disk_failure, list_segments
 from collective.mount.journal.space import JournalSettings
 
@@ -113,6 +113,15 @@ class JournalWatch:
 def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
     """The journals of which this process cannot tell whether they hold anything, or the folder itself."""
     return _scan(folder)[1]
+
+
+def damage_folders(folder: Path) -> list[Path]:
+    """The `Damage.folder`s that the user has not deleted yet."""
+    found: list[Path] = []
+    with contextlib.suppress(OSError):  # `unreadable_journals` reports it
+        for path in _journals(folder):
+            found += list_folder(path, DAMAGE_PREFIX + "*")
+    return sorted(found)
 
 
 def check_journal_disk(folder: Path) -> None:
@@ -248,5 +257,5 @@ class JournalFolder:
         return True
 
     def _open(self) -> Journal:
-        found = recover(self.path, self._boot_id, self._observer)
+        found = recover(self.path, self._observer)
         return Journal(self.path, self._settings, found, self._boot_id, self._observer)

@@ -41,7 +41,7 @@ from collective.mount.journal.records import (
     WriteRecord,
 )
 from collective.mount.journal.recovery import Recovery
-from collective.mount.journal.segments import Segment
+from collective.mount.journal.segments import SYNC_MARK, Segment
 from collective.mount.journal.space import JournalSettings, JournalSpace
 from collective.mount.journal.sync import SegmentSync
 from collective.wire import feed_pb2
@@ -87,6 +87,7 @@ class Journal:
             self._live.put(record.seq, found.segment_of[record.seq], *data)
         self.recovered: tuple[Record, ...] = tuple(found.records)
         """What an earlier process left, in order of seq."""
+        self.damage = found.damage
         self._first_segment = found.next_segment
         self._boot_record = records.pack_record(Kind.BOOT, 0, found.next_seq, boot_id)
         try:
@@ -341,6 +342,10 @@ class Journal:
                 await self.sync()
         finally:
             await asyncio.to_thread(self._executor.shutdown)
+            self._sync.write_mark()
+            if not self._live:
+                with suppress(OSError):  # first: without its segments it would claim that they are lost
+                    (self.folder / SYNC_MARK).unlink()
             for segment in [*self._sync.settled, *self._segments.values()]:
                 if self._live:
                     segment.close()

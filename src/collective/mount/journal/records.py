@@ -23,6 +23,7 @@ from collective.wire import feed_pb2, submit_pb2
 
 CHECKSUM_BYTES = 8
 STORE_ID_BYTES = 32
+_INO_BYTES = 8
 JOINED_BYTES = 64 << 10  # copying less costs less than handing over one buffer more
 OF_DIRECTORY = 1  # flag of an operation: what it names is a directory
 IN_DOUBT = 2  # flag of an operation: it was submitted, and may be committed unknown to the mount
@@ -209,6 +210,18 @@ def verify(header: Header, raw_header: bytes, payload: Buffer) -> None:
     """Check a record's checksum. Raises: Corrupt."""
     if checksum(raw_header[: _HEAD.size], payload) != header.checksum:
         raise Corrupt("a record's checksum does not hold")
+
+
+def has_damaged_head(header: Header, record: bytes) -> bool:
+    """For a write record whose checksum fails: whether one wrong byte in its header or ino explains that. It hashes
+    the record 6,000 times."""
+    signed = bytearray(record[: _HEAD.size] + record[HEADER_BYTES:])
+    for index, found in enumerate(signed[: _HEAD.size + _INO_BYTES]):
+        for signed[index] in range(256):
+            if checksum(signed) == header.checksum:
+                return True
+        signed[index] = found
+    return False
 
 
 def pack_write(ino: int, offset: int, time_ns: int, store_id: bytes) -> tuple[Kind, bytes]:

@@ -1,24 +1,28 @@
 """Reads a journal whose process is gone: the longest prefix of whole records, less what is settled.
 
-Segments are read in order. The first record that is not whole ends the prefix: what follows it was never acknowledged
-as durable (after a crash of the machine) or is an unfinished write (after the death of the process). The rest is cut
-off; segments behind a cut are set aside, not deleted. Blobs are checked only when the machine may have been restarted
-since: the page cache loses no part of a write.
+Segments are read in order. The first record that is not whole ends the prefix. Behind the sync mark that is a torn end:
+what follows was never acknowledged as durable, and is cut off silently. Before the mark it is damage, and the segments
+are kept for the user. Damaged data of a write costs only its file. Other damage ends the prefix too, since the later
+records may depend on the one that is lost.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from collective.core.errors import Corrupt
 from collective.core.file_lookup import exists
 from collective.core.observe import Observer
+from collective.core.sizes import MIB
+from collective.core.whole_files import sync_folder
 from collective.mount.journal.records import (
     HEADER_BYTES,
+    BaseRecord,
     Kind,
     OperationRecord,
     Record,
@@ -26,9 +30,34 @@ from collective.mount.journal.records import (
     WriteRecord,
     checksum,
     decode,
+    has_damaged_head,
+    unpack_header,
     unpack_seqs,
 )
-from collective.mount.journal.segments import SEGMENT_HEAD_BYTES, SYNC_FAILED, Segment, disk_failure, list_segments
+from collective.mount.journal.segments import (
+    SEGMENT_HEAD_BYTES,
+    SYNC_FAILED,
+    SYNC_MARK,
+    Position,
+    Segment,
+    disk_failure,
+    list_segments,
+    read_sync_mark,
+    write_sync_mark,
+)
+
+DAMAGE_PREFIX = "damaged-"
+MOST_SKIPPED, MOST_SKIPPED_BYTES = 16, 2 * MIB  # damaged records: `has_damaged_head` takes some seconds for each MiB
+
+
+@dataclass(frozen=True)
+class Damage:
+    """Of what was synced. `folder` keeps the segments as they were found. `inos`: the files with a damaged write, whose
+    records are still among the live ones and must not be sent. `is_cut`: all records from some point on are lost."""
+
+    folder: Path
+    inos: frozenset[int]
+    is_cut: bool
 
 
 @dataclass
@@ -40,37 +69,61 @@ class Recovery:
     segments: list[Segment] = field(default_factory=list)
     next_seq: int = 1
     next_segment: int = 1
+    damage: Damage | None = None
 
 
 class _Scan:
     """What the segments read so far hold. Settled records are not kept: millions may follow one that is stuck."""
 
-    def __init__(self, first_segment: int) -> None:
+    def __init__(self, first_segment: int, synced: Position) -> None:
         self._first_segment = first_segment
+        self._synced = synced
         self.live: dict[int, Record] = {}
         self.segment_of: dict[int, int] = {}
         self.blobs: list[tuple[WriteRecord, Segment, int]] = []  # with where the record starts
-        self.boots: set[bytes] = set()
+        self.damaged: list[WriteRecord] = []  # writes before the sync mark; some may be settled
+        self._known: set[int | bytes] = set()  # the inos and store ids that a write may name
         self.last_seq = 0
         self._rewrites: dict[int, OperationRecord] = {}  # by position; they count once a settlement follows
 
     def read(self, segment: Segment) -> None:
         """Raises: Corrupt; the segment's `end` is then where the bad record starts."""
+        segment.end = SEGMENT_HEAD_BYTES
         try:
-            self._read(segment)
+            while True:
+                try:
+                    self._read(segment)
+                    break
+                except Corrupt:
+                    if not self._skip_damaged_write(segment):
+                        raise
             if self._rewrites:
                 raise Corrupt("operations are rewritten in part")
         except Corrupt:
             segment.end = min(self._rewrites, default=segment.end)
             raise
 
+    def _skip_damaged_write(self, segment: Segment) -> bool:
+        """Go past the bad record at the segment's `end` if it is a synced write of a known file; whether it is."""
+        header, begin = unpack_header(segment.read(segment.end, HEADER_BYTES)), segment.end + HEADER_BYTES
+        is_write = header.kind in (Kind.WRITE, Kind.FIRST_WRITE) and header.size_bytes <= MOST_SKIPPED_BYTES
+        if not is_write or (segment.number, begin + header.size_bytes) > self._synced:
+            return False
+        raw = segment.read(segment.end, HEADER_BYTES + header.size_bytes)
+        record = decode(header, raw[HEADER_BYTES:], segment.number, begin)
+        assert isinstance(record, WriteRecord)
+        is_known = (record.store_id or record.ino) in self._known
+        if not is_known or len(self.damaged) >= MOST_SKIPPED or has_damaged_head(header, raw):
+            return False
+        self.damaged.append(record)
+        self._add(record, segment, segment.end)
+        self.last_seq, segment.end = max(self.last_seq, header.seq), segment.end + len(raw)
+        return True
+
     def _read(self, segment: Segment) -> None:
-        segment.end = SEGMENT_HEAD_BYTES
         for header, payload, begin in segment.scan():
             try:
-                if header.kind == Kind.BOOT:
-                    self.boots.add(payload)
-                elif header.kind == Kind.SETTLED:
+                if header.kind == Kind.SETTLED:
                     for one in self._rewrites.values():
                         self.live[one.seq], self.segment_of[one.seq] = one, segment.number
                     self._rewrites.clear()
@@ -85,6 +138,10 @@ class _Scan:
             self.last_seq = max(self.last_seq, header.seq)
 
     def _add(self, record: Record, segment: Segment, begin: int) -> None:
+        if isinstance(record, OperationRecord):
+            self._known.add(record.store_id)
+        elif isinstance(record, BaseRecord | WriteRecord):
+            self._known.add(record.ino)
         if isinstance(record, WriteRecord):
             if record.segment < self._first_segment:
                 return  # its data is deleted, so it was settled, even if the settlement was never written
@@ -97,40 +154,45 @@ class _Scan:
             self.segment_of[record.seq] = segment.number
 
 
-def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
+def recover(folder: Path, observer: Observer) -> Recovery:
     """Read a folder's segments and cut what does not count. Raises: Full, Unreachable."""
     try:
         paths, has_sync_failed = list_segments(folder), exists(folder / SYNC_FAILED)
+        if not paths:
+            (folder / SYNC_MARK).unlink(missing_ok=True)  # the numbers begin anew
+            return Recovery()
     except OSError as error:
         raise disk_failure(error, f"the journal at {folder} cannot be listed") from error
-    if not paths:
-        return Recovery()
     segments: list[Segment] = []
-    scan = _Scan(paths[0][0])
-    for index, (number, path) in enumerate(paths):
-        try:
-            segment = Segment.open(number, path)
-        except Corrupt as error:
-            _set_aside(paths[index:], error.message, observer)
-            break
-        segments.append(segment)
-        try:
-            scan.read(segment)
-        except Corrupt as error:
-            observer.warning("journal.cut", segment=str(path), position=segment.end, reason=error.message)
-            segment.cut()
-            _set_aside(paths[index + 1 :], "it follows a record that is not whole", observer)
-            break
-    # also without any boot record: it is deleted with its segment
-    if scan.boots != {boot_id} and _cut_at_torn_blob(segments, scan, observer):
-        scan = _Scan(paths[0][0])  # what was settled behind the cut counts again
+    synced, reason = read_sync_mark(folder), ""
+    scan = _Scan(paths[0][0], synced)
+    try:
+        for number, path in paths:
+            segments.append(Segment.open(number, path))
+            scan.read(segments[-1])
+    except Corrupt as error:
+        reason = error.message
+    if has_torn_blob := _end_at_torn_blob(segments, scan, synced):
+        reason = "data is torn"
+    end = (segments[-1].number, segments[-1].end) if segments else (0, 0)
+    damage = None
+    inos = frozenset(one.ino for one in scan.damaged if has_torn_blob or scan.live.get(one.seq) == one)
+    if inos or end < synced:
+        damage = _keep_damaged(paths, inos, end, synced)
+        observer.error("journal.damaged", kept=str(damage.folder), files=len(inos), is_cut=damage.is_cut)
+    if reason and segments:
+        observer.warning("journal.cut", segment=str(segments[-1].path), position=end[1], reason=reason)
+        segments[-1].cut()
+    _set_aside(paths[len(segments) :], reason, observer)
+    if has_torn_blob:
+        scan = _Scan(paths[0][0], synced)  # what was settled behind the cut counts again
         for segment in segments:
             scan.read(segment)
     if has_sync_failed:
         for segment in segments:
             segment.write_anew()
     records = [scan.live[seq] for seq in sorted(scan.live)]
-    return Recovery(records, scan.segment_of, segments, scan.last_seq + 1, number + 1)
+    return Recovery(records, scan.segment_of, segments, scan.last_seq + 1, paths[-1][0] + 1, damage)
 
 
 class JournalSnapshot:
@@ -145,10 +207,10 @@ class JournalSnapshot:
             number: stack.enter_context(closing(Segment.open(number, path, os.O_RDONLY)))
             for number, path in list_segments(folder)
         }
-        scan = _Scan(min(self._segments, default=0))
+        scan = _Scan(min(self._segments, default=0), read_sync_mark(folder))
         for segment in self._segments.values():
             scan.read(segment)
-        self._live = scan.live
+        self._live, self._damaged = scan.live, scan.damaged
         self.records = [scan.live[seq] for seq in sorted(scan.live)]
 
     async def read_many(self, parts: Sequence[tuple[int, int, memoryview]]) -> None:
@@ -157,7 +219,7 @@ class JournalSnapshot:
             write = self._live[seq]
             assert isinstance(write, WriteRecord)
             data = self._segments[write.segment].read(write.position, write.size_bytes)
-            if write.blob_checksum and checksum(data) != write.blob_checksum:
+            if write in self._damaged or (write.blob_checksum and checksum(data) != write.blob_checksum):
                 raise Corrupt("its content in the mount's journal is damaged")
             view[:] = data[skip : skip + len(view)]
 
@@ -178,23 +240,47 @@ def verify_segments(segments: Mapping[int, tuple[Segment, int]]) -> None:
             raise Corrupt("records are missing")
 
 
-def _cut_at_torn_blob(segments: list[Segment], scan: _Scan, observer: Observer) -> bool:
-    """Cut the journal before the first record whose blob fails its checksum; whether there is one."""
+def _end_at_torn_blob(segments: list[Segment], scan: _Scan, synced: Position) -> bool:
+    """Check the data of blobs. End `segments` before the first record behind the sync mark whose blob fails; whether
+    there is one. Those that fail before the mark are added to `scan.damaged`."""
     by_number = {segment.number: segment for segment in segments}
     for record, segment, begin in scan.blobs:
         source = by_number.get(record.segment)
         if source is not None and source.blob_is_intact(record.position, record.size_bytes, record.blob_checksum):
             continue
-        observer.warning("journal.cut", segment=str(segment.path), position=begin, reason="data is torn")
+        if (segment.number, begin) < synced:
+            scan.damaged.append(record)
+            continue
         segment.end = begin
-        segment.cut()
-        later = [one for one in segments if one.number > segment.number]
-        for one in later:
-            one.close()
-            segments.remove(one)
-        _set_aside([(one.number, one.path) for one in later], "it follows torn data", observer)
+        while segments[-1] is not segment:
+            segments.pop().close()
         return True
     return False
+
+
+def _keep_damaged(paths: Sequence[tuple[int, Path]], inos: frozenset[int], end: Position, synced: Position) -> Damage:
+    """Link the segments into a new folder, and copy the one that may be cut at `end`. A recovery that is repeated uses
+    the same folder. Raises: Full, Unreachable."""
+    folder = paths[0][1].parent
+    try:
+        kept = folder / (DAMAGE_PREFIX + checksum(repr((paths[0][1].stat().st_mtime_ns, inos)).encode()).hex())
+        kept.mkdir(exist_ok=True)
+        for number, path in paths:
+            target = kept / path.name
+            if number != end[0] or end >= synced:
+                with suppress(OSError):  # not every file system has links
+                    os.link(path, target)
+                if exists(target):
+                    continue
+            target.unlink(missing_ok=True)
+            with open(shutil.copy(path, target), "rb") as copied:
+                os.fsync(copied.fileno())
+        sync_folder(kept)
+        sync_folder(folder)
+        write_sync_mark(folder, min(end, synced))
+    except OSError as error:
+        raise disk_failure(error, f"the journal at {folder} is damaged, and cannot be copied") from error
+    return Damage(kept, inos, end < synced)
 
 
 def _set_aside(paths: Sequence[tuple[int, Path]], reason: str, observer: Observer) -> None:

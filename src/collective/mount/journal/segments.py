@@ -29,7 +29,12 @@ _SEGMENT_HEAD = struct.Struct(">8sII")
 SEGMENT_HEAD_BYTES = _SEGMENT_HEAD.size
 SUFFIX = ".segment"
 SYNC_FAILED = "sync-failed"  # a file beside the segments
+SYNC_MARK = "synced"  # likewise
+_SYNC_MARK = struct.Struct(">IQ")
 COPY_BYTES = 1 << 20
+
+Position = tuple[int, int]
+"""A segment's number, and an offset in it."""
 
 
 def disk_failure(error: OSError, what: str) -> CollectiveError:
@@ -41,6 +46,26 @@ def disk_failure(error: OSError, what: str) -> CollectiveError:
 def list_segments(folder: Path) -> list[tuple[int, Path]]:
     """(number, path), in order. Raises: OSError."""
     return sorted((int(path.stem), path) for path in list_folder(folder, "*" + SUFFIX) if path.stem.isdigit())
+
+
+def write_sync_mark(folder: Path, synced: Position) -> None:
+    """Record up to where the journal is durable. The mark itself is not synced: an older one only claims less.
+    Raises: OSError."""
+    raw = _SYNC_MARK.pack(*synced)
+    descriptor = os.open(folder / SYNC_MARK, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        os.write(descriptor, raw + checksum(raw))
+    finally:
+        os.close(descriptor)
+
+
+def read_sync_mark(folder: Path) -> Position:
+    """(0, 0) if there is no valid one."""
+    with suppress(OSError):
+        mark = (folder / SYNC_MARK).read_bytes()
+        if checksum(raw := mark[: _SYNC_MARK.size]) == mark[_SYNC_MARK.size :]:
+            return _SYNC_MARK.unpack(raw)
+    return 0, 0
 
 
 @dataclass(eq=False)

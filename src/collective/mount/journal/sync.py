@@ -24,10 +24,11 @@ from pathlib import Path
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.mount.journal.recovery import verify_segments
-from collective.mount.journal.segments import SYNC_FAILED, Segment, disk_failure
+from collective.mount.journal.segments import SYNC_FAILED, Position, Segment, disk_failure, write_sync_mark
 
 REPAIR_SECONDS = 10.0  # between two attempts: each may write the whole journal
 PINNED_SECONDS = 0.001
+MARK_SECONDS = 0.1  # between two sync marks: one after each sync made it 50 microseconds slower
 
 InThread = Callable[[set[Segment], Callable[[], None]], Awaitable[None]]
 """Runs a function in a thread; the segments stay open until it is over."""
@@ -47,6 +48,7 @@ class SegmentSync:
         self.failure: CollectiveError | None = None
         """The error of a failed sync, until it is repaired."""
         self._repair_at = 0.0
+        self._unmarked: Position | None = None
 
     def check(self) -> None:
         """Raises: the failure."""
@@ -59,6 +61,7 @@ class SegmentSync:
         would cut off recovery. Raises: Unreachable."""
         settled = self.settled[:]
         until = [(segment, segment.writes) for segment in (*settled, *segments.values())]
+        end = max(((segment.number, segment.end) for segment, _ in until), default=(0, 0))
         async with self._lock:
             self.check()
             there = {*self.settled, *segments.values()}  # else another sync made it go
@@ -69,6 +72,9 @@ class SegmentSync:
             ]
             if waiting:
                 await self._sync(waiting)
+                if self._unmarked is None:
+                    asyncio.get_running_loop().call_later(MARK_SECONDS, self.write_mark)
+                self._unmarked = end
             # In order, since later segments settle the records of earlier ones. A cancelled sync may still pin one.
             gone = list(takewhile(lambda segment: segment in settled and not segment.pins, self.settled))
             for segment in gone:
@@ -77,6 +83,13 @@ class SegmentSync:
             if settled and settled[0].pins and not waiting:  # callers retry at once, and the event loop ends a pin
                 await asyncio.sleep(PINNED_SECONDS)
             return gone
+
+    def write_mark(self) -> None:
+        """Bring the sync mark up to date. That happens by itself soon after a sync."""
+        end, self._unmarked = self._unmarked, None
+        if end is not None:
+            with contextlib.suppress(OSError):
+                write_sync_mark(self._folder, end)
 
     async def repair(self, segments: Mapping[int, Segment]) -> None:
         """After a failed sync: verify, rewrite and sync all segments. Raises: the failure, while the disk fails or if

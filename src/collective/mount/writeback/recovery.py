@@ -27,10 +27,34 @@ from collective.mount.writeback.file_flushes import FileFlusher
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.ordering import keys_of
 from collective.mount.writeback.send_queue import QueuedChange, StoreQueue
+from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import read_journal
 from collective.wire import feed_pb2, submit_pb2
 
 Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in order
+
+
+def drop_damaged_files(journal: Journal) -> list[UnsentChange]:
+    """Settle all recovered changes of the files with a damaged write; returns those that name them. Their operations go
+    too: a rename would put an empty file in place of a good one."""
+    if journal.damage is None:
+        return []
+    dropped = [
+        one for one in journal.recovered if not isinstance(one, OperationRecord) and one.ino in journal.damage.inos
+    ]
+    seqs = {record.seq for record in dropped}
+    sizes = {(file.store_id, file.ino & NUMBER_MASK): file.extents.size_bytes for file in changed_files(dropped)}
+    lost = {key: UnsentChange(*key, None, size_bytes, None) for key, size_bytes in sizes.items()}
+    for record in journal.recovered:
+        if isinstance(record, OperationRecord):
+            operation = record.operation
+            if (key := (record.store_id, getattr(operation, str(operation.WhichOneof("change"))).inode)) in lost:
+                seqs.add(record.seq)
+                if named_places(operation):
+                    lost[key] = lost[key]._replace(operation=operation)
+    journal.settle(seqs)
+    journal.recovered = tuple(record for record in journal.recovered if record.seq not in seqs)
+    return list(lost.values())
 
 
 def requeue_journal(

@@ -1,0 +1,133 @@
+"""Damage in the synced part of a journal is reported, kept and never sent; a torn end is none."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from home_in_memory import home_in_memory, mount_in_memory
+from memory_library import until
+from support.memory import tmp_path as tmp_path
+from test_journal_power import INO, open_journal
+from test_writing import create, folder, names_in, top
+
+from collective.core.errors import Unreachable
+from collective.core.observe import SILENT
+from collective.core.sizes import KIB
+from collective.daemon.unsent_changes import UnsentRecord, count_unsent, note_damage, read_unsent
+from collective.mount.journal.records import HEADER_BYTES
+from collective.mount.journal.recovery import Recovery, recover
+from collective.mount.journal.segments import read_sync_mark
+from collective.mount.journal.space import JournalSettings
+from collective.mount.writeback.described import ChangeDescription
+from collective.wire import feed_pb2
+
+STORE = b"s" * 32
+SETTINGS = JournalSettings(reserve_bytes=0, reserve_share=0.0)
+
+
+def flip(segment: Path, needle: bytes, offset: int = 0) -> bytes:
+    data = bytearray(segment.read_bytes())
+    data[data.index(needle) + offset] ^= 1
+    segment.write_bytes(data)
+    return bytes(data)
+
+
+def recovered(path: Path) -> Recovery:
+    found = recover(path, SILENT)
+    for segment in found.segments:
+        segment.close()
+    return found
+
+
+async def killed_journal(tmp_path: Path, size_bytes: int, *, synced: bool = True, settled: bool = False) -> Path:
+    """The segment of a journal in which three files begin, and then get a write each, of a, b and c."""
+    journal = open_journal(tmp_path / "running", SETTINGS)
+    journal.append_operation(STORE, feed_pb2.TreeOperation())
+    for index in range(3):
+        await journal.append_write(INO + index, 0, b"first", 1, store_id=STORE)
+    await journal.sync()
+    seqs = [await journal.append_write(INO + index, 5, b"abc"[index:][:1] * size_bytes, 1) for index in range(3)]
+    journal.settle(seqs[1:2] if settled else ())
+    if synced:
+        await journal.sync()
+    await until(lambda: read_sync_mark(journal.folder)[1] > synced * 3 * size_bytes)
+    shutil.copytree(journal.folder, tmp_path / "journal-1")
+    await journal.close()
+    return tmp_path / "journal-1/00000001.segment"
+
+
+@pytest.mark.parametrize("size_bytes", [100, 100 * KIB, 300 * KIB])
+async def test_damaged_data_costs_only_its_file(
+    tmp_path: Path, size_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It was saved by a rename over an older file, which stays. The warning lasts until its folder is deleted."""
+    monkeypatch.setattr("collective.mount.writer.DRAIN_SECONDS", 0.01)
+    running, left = tmp_path / "running", tmp_path / "left"
+    with home_in_memory(tmp_path / "home", b"/media") as (coordinator, open_reader):
+        async with mount_in_memory(coordinator, open_reader(), running) as mount:
+            media = (await mount.files.make(top(mount), b"d", folder())).ino
+            await create(mount, media, b"b", b"old")
+            await mount.settled()
+            for name in "submit", "upload":
+                monkeypatch.setattr(mount.committer, name, AsyncMock(side_effect=Unreachable("away")))
+            for name in b"a", b"t", b"c":
+                await create(mount, media, name, name * size_bytes)
+            await mount.files.rename((media, b"t"), (media, b"b"), 0)
+            await mount.writing.journal.sync()
+            mount.writing.journal._sync.write_mark()
+            shutil.copytree(running, left)
+        damaged = flip(left / "journal-1/00000001.segment", b"t" * 100, 50)
+        async with mount_in_memory(coordinator, open_reader(), left) as mount:
+            await mount.settled()
+            sizes = {name: mount.files.lookup(media, name).size_bytes for name in names_in(mount, media)}
+            assert sizes == {b"a": size_bytes, b"b": 3, b"c": size_bytes}
+            damage = mount.writing.journal.damage
+            assert damage is not None
+            note_damage(damage, mount.writing.lost, 1)
+    assert (damage.folder / "00000001.segment").read_bytes() == damaged
+    (lost,) = read_unsent(left)
+    assert lost.reason.endswith("has lost what was written to /media/d/b")
+    assert lost.hint.endswith(f"rm -r {damage.folder}")
+    assert not count_unsent(left)
+    shutil.rmtree(damage.folder)
+    assert read_unsent(left) == []
+
+
+@pytest.mark.parametrize("size_bytes", [100, 300 * KIB])
+@pytest.mark.parametrize(("synced", "settled", "count"), [(False, False, 5), (True, True, 6)])
+async def test_a_torn_end_and_settled_data_are_no_loss(
+    tmp_path: Path, size_bytes: int, synced: bool, settled: bool, count: int
+) -> None:
+    segment = await killed_journal(tmp_path, size_bytes, synced=synced, settled=settled)
+    flip(segment, b"b" * 100, 50)
+    found = recovered(segment.parent)
+    assert (len(found.records), found.damage) == (count, None)
+
+
+@pytest.mark.parametrize("offset", [-17, -24 - HEADER_BYTES + 4, -24 - HEADER_BYTES + 15], ids=["ino", "kind", "seq"])
+async def test_a_damaged_head_cuts_the_journal_and_is_reported_once(tmp_path: Path, offset: int) -> None:
+    """The wrong ino is another file's, which must not take the blame. What is cut off is kept."""
+    segment = await killed_journal(tmp_path, 100)
+    before = UnsentRecord(segment.parent, "/mnt")
+    before.note(1, 100, [ChangeDescription("write", "/media/c", "alice", 100, "away", "wait", 7)], 1)
+    before.close()
+    damaged = flip(segment, b"b" * 100, offset)
+    found = recovered(segment.parent)
+    assert found.damage is not None
+    assert (len(found.records), found.damage.inos, found.damage.is_cut) == (5, set(), True)
+    assert recovered(segment.parent).damage is None
+    assert (found.damage.folder / segment.name).read_bytes() == damaged
+    note_damage(found.damage, [], 1)
+    assert read_unsent(tmp_path)[-1].reason.endswith("may have lost what was written to /media/c")
+
+
+async def test_the_sync_mark_of_deleted_segments_does_not_count(tmp_path: Path) -> None:
+    segment = await killed_journal(tmp_path, 100)
+    head = segment.read_bytes()[:20]
+    segment.unlink()
+    recovered(segment.parent)
+    segment.write_bytes(head)
+    assert recovered(segment.parent).damage is None
