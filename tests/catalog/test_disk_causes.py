@@ -57,8 +57,9 @@ def test_a_full_and_a_read_only_disk_are_two_things(small_disk: Path) -> None:
 
 def test_a_broken_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "catalog.db").write_bytes(b"no database" * 1000)
-    with pytest.raises(Misconfigured, match="is broken"):
+    with pytest.raises(Misconfigured, match="is broken") as raised:
         open_for_writing(tmp_path / "catalog.db")
+    assert f"move {tmp_path}/catalog.db* to another folder" in raised.value.hint
 
 
 def from_sqlite(code: int, message: str) -> sqlite3.OperationalError:

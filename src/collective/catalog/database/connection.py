@@ -488,7 +488,11 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
             # Not Corrupt, which blames the entry or change at hand. SQLite also says this of a read that met EIO.
             if (refusal := _probe_disk(path)) is not None and refusal.errno == errno.EIO:
                 return disk_error(refusal, what)
-            mend = "a failed read looks the same: see `dmesg`; if the disk is sound, restore it: friends have the feeds"
+            mend = (
+                "a failed read looks the same: see `dmesg`; if the disk is sound, unmount, stop the coordinator, move"
+                f" {path}* to another folder and start it again: friends' homes send the data back. Without friends,"
+                " restore a backup (the manual: An old database)"
+            )
             return Misconfigured(f"the database {path} is broken: {error}", mend)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             return Unreachable(
