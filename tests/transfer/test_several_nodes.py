@@ -149,7 +149,9 @@ async def test_commits_count_no_failed_node_and_wait_once_for_a_suspended_one(ho
 @in_a_home
 async def test_commits_and_commands_wait_for_a_restart_but_once_only_for_dead_nodes(home: Home) -> None:
     reader = Mock(own_member_record=lambda: Mock(nodes=[]), store_key=lambda name: b"key")
-    uploads = UploadService(Mock(reader=reader), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes)
+    uploads = UploadService(
+        Mock(reader=reader, writer=Mock(key_damage=None)), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes
+    )
     store = Mock(feed_id=b"", key_name=b"", chunk_size_bytes=8 << 20, strategy=0)
     request = control_pb2.BeginUploadRequest(path=b"/media/film", size_bytes=10_000, needed_bytes=0)
     home.nodes[0].chunks[b"a"] = 1
@@ -174,7 +176,9 @@ async def test_commits_and_commands_wait_for_a_restart_but_once_only_for_dead_no
 
 @in_a_home
 async def test_a_mount_hears_of_suspended_nodes_before_it_gives_up_on_the_coordinator(home: Home) -> None:
-    uploads = UploadService(Mock(), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes)
+    uploads = UploadService(
+        Mock(writer=Mock(key_damage=None)), home.directory, Mock(upload=lambda *_: (b"", b"")), bytes
+    )
     uploads.catalog.reader.store_key.return_value = b"key"
     store = Mock(feed_id=b"", key_name=b"", chunk_size_bytes=8 << 20, strategy=0)
     request = control_pb2.BeginUploadRequest(size_bytes=10_000, needed_bytes=0)

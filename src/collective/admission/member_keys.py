@@ -10,7 +10,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from collective.catalog import OwnKeys
+from collective.catalog import OwnKeys, Reader
+from collective.catalog.feeds.store_keys import is_own_wrapping_key
+from collective.catalog.feeds.writer import FeedWriter
 from collective.core.errors import Misconfigured
 from collective.core.file_lookup import exists
 from collective.identity import (
@@ -28,7 +30,7 @@ from collective.identity import (
     save_private_key,
     write_private,
 )
-from collective.identity.keys import FIRST_ROOT
+from collective.identity.keys import FIRST_ROOT, DamagedKey, load_key_of
 
 SECRET_BYTES = 32
 COMPONENTS = (
@@ -122,3 +124,34 @@ def open_home_keys(directory: Path) -> HomeKeys:
         coordinator_address=coordinator.identity.address,
     )
     return HomeKeys(coordinator, keys, read_private(directory / "chunk.secret"))
+
+
+def find_key_damage(directory: Path, reader: Reader) -> Misconfigured | None:
+    """Compare a home's keys with their certificates and its member record; the first mismatch, with its remedy. Files
+    that are missing or cannot be read are left to those who need them: the keys of the CAs may be kept offline."""
+    for name in "signing", "member-ca", "root-ca", "card":
+        try:
+            _check_key(directory / f"{name}.key", reader)
+        except DamagedKey as error:
+            hint = (
+                "stop the coordinator and copy the file back from a backup of the home; or move the folder identity/"
+                " away and use the recovery words: collective recover (the manual: A damaged key)"
+            )
+            return Misconfigured(f"a key is damaged, so nothing can be changed: {error.message}", hint).local()
+        except Misconfigured:
+            continue
+    return None
+
+
+def check_keys(directory: Path, writer: FeedWriter) -> None:
+    """Call it before anything is published that is made from a key. After a mismatch the writer signs nothing more."""
+    writer.key_damage = writer.key_damage or find_key_damage(directory, writer.reader)
+
+
+def _check_key(path: Path, reader: Reader) -> None:
+    if path.stem != "card":
+        load_key_of(load_certificate(path.with_suffix(".crt")), path, Ed25519PrivateKey)
+        return
+    key = load_private_key(path)
+    if not isinstance(key, X25519PrivateKey) or not is_own_wrapping_key(reader, key.public_key().public_bytes_raw()):
+        raise DamagedKey(f"{path} is not the key that this home has published")

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.enrolment import LIFETIME_SECONDS, redeem_code
 from collective.admission.key_backup import backed_up_keys, make_backup
+from collective.admission.member_keys import check_keys
 from collective.catalog import Catalog, Member
 from collective.catalog.enrolments import add_enrolment
 from collective.catalog.invites import Invitation
@@ -40,6 +41,7 @@ class RecoveryService:
         self, caller: Caller, request: admission_pb2.SetRecoveryKeyRequest
     ) -> admission_pb2.SetRecoveryKeyReply:
         """Publish a backup of this home's keys, encrypted to this public key. Earlier recovery words cannot open it."""
+        check_keys(self.home.identity_directory, self.catalog.writer)
         backup = make_backup(backed_up_keys(self.home.identity_directory), request.words_key, self.catalog.own_domain)
         await self.home.publish(self.catalog, backup)
         return admission_pb2.SetRecoveryKeyReply()

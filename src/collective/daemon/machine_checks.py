@@ -5,11 +5,13 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from shlex import quote
 
+from collective.admission.member_keys import find_key_damage
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
@@ -114,6 +116,10 @@ def _certificates(home: Home, now: float) -> Iterator[Check]:
             yield Check(
                 "certificates", "error", f"{path.name} has ended", "start the coordinator, which renews what it can"
             )
+            return
+    with suppress(CollectiveError), home.reading() as reader:  # other checks report a database that does not open
+        if (damage := find_key_damage(home.identity, reader)) is not None:
+            yield Check("certificates", "error", damage.message, damage.hint)
             return
     yield Check("certificates", "ok", "all valid")
 

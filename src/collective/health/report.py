@@ -337,6 +337,8 @@ class StatusService:
     def _own_findings(self) -> Iterable[Finding]:
         """About this home's coordinator, its keys, its settings and its mounts."""
         now = self.catalog.clock.wall()
+        if (damage := self.catalog.writer.key_damage) is not None:
+            yield Finding("error", damage.message, damage.hint, "key-damaged")
         yield from key_findings(self.catalog.reader, self.words_checked(), now)
         yield from key_notes(self.catalog.writer, self.history.key_backups)
         yield from hold_findings("the coordinator", self.loop())

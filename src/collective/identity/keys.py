@@ -31,6 +31,13 @@ PrivateKey = Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey
 _Key = TypeVar("_Key", bound=Ed25519PrivateKey | EllipticCurvePrivateKey)
 
 
+class DamagedKey(Misconfigured):
+    """A key file was read, and does not hold the key that belongs there."""
+
+    def __init__(self, message: str, hint: str = "restore it from a backup (the manual: A damaged key)") -> None:
+        super().__init__(message, hint)
+
+
 def generate_signing_key() -> Ed25519PrivateKey:
     """For CAs and feeds."""
     return Ed25519PrivateKey.generate()
@@ -131,7 +138,7 @@ def load_private_key(path: Path) -> PrivateKey:
     try:
         key = load_pem_private_key(raw, None)
     except X509_ERRORS as error:
-        raise Misconfigured(f"{path} holds no private key that can be read") from error
+        raise DamagedKey(f"{path} holds no private key that can be read") from error
     if not isinstance(key, Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey):
         raise Misconfigured(f"{path} holds a key of a type that is not used here")
     return key
@@ -141,7 +148,7 @@ def load_key_of(certificate: x509.Certificate, path: Path, kind: type[_Key] | tu
     """The private key that a certificate is for. Raises: Misconfigured as `load_private_key`, and for another key."""
     key = load_private_key(path)
     if not isinstance(key, kind) or key.public_key() != certificate.public_key():
-        raise Misconfigured(f"{path} is not the key of {path.stem}.crt")
+        raise DamagedKey(f"{path} is not the key of {path.stem}.crt")
     return key
 
 

@@ -106,6 +106,13 @@ def missing_wraps(writer: FeedWriter, now: float) -> list[feed_pb2.KeyWrap]:
     return wraps
 
 
+def is_own_wrapping_key(reader: Reader, key: bytes) -> bool:
+    """Whether this home's member record names that public key, or none yet; or DataStore keys were wrapped to it, as
+    before an earlier release published a damaged one."""
+    query = "SELECT 1 FROM wraps WHERE recipient = ? AND recipient_key = ?"
+    return reader.own_member_record().wrapping_key in (key, b"") or reader.database.has(query, reader.own_domain, key)
+
+
 def open_wraps(writer: FeedWriter) -> int:
     """Open the wraps that are for this home's wrapping key, and the entries that waited for them; how many keys."""
     own_key = writer.own.wrapping_key.public_key().public_bytes_raw()

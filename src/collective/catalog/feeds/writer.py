@@ -76,6 +76,7 @@ class FeedWriter:
         self.own_domain = own.member_domain
         self.root_feed_id = applier.root_feed_id
         self.own = own
+        self.key_damage: Misconfigured | None = None  # once it is set, nothing is signed
         self.clock = clock
         self.observer = observer
         self._log = RareEvents(observer, clock)
@@ -164,7 +165,10 @@ class FeedWriter:
         return feed_id in unverified_feeds or rollback_check.ALL_FEEDS in unverified_feeds
 
     def check_verified(self, feed_id: bytes) -> None:
-        """Raises: Misconfigured while the own feed is unverified, with the members that it waits for and the remedy."""
+        """Raises: Misconfigured if a key is damaged; and while the own feed is unverified, with the members that it
+        waits for and the remedy."""
+        if self.key_damage is not None:
+            raise self.key_damage.bare()
         if self.is_unverified(feed_id):
             raise rollback_check.refusal(self, feed_id)
 

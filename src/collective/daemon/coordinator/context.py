@@ -12,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.admission import HomeKeys, open_home_keys
+from collective.admission.member_keys import check_keys
 from collective.catalog import Catalog, ChooseMembers
 from collective.chunks import derive_store_secret
 from collective.core.clock import Clock
@@ -188,6 +189,7 @@ def open_context(
     if not home.database.exists() and not heads.feeds():
         heads.note_recovered()  # only `identity/` was brought back: what it signed is with others alone
     catalog = home.catalog_opener(clock, observer, heads=heads)(home_keys, root)
+    check_keys(home.identity, catalog.writer)
     catalog.write = writer = WriterThread()
     own_domain = home_keys.coordinator.identity.member_domain
     trust = TrustStore(home_keys.coordinator.root, own_domain)

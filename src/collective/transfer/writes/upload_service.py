@@ -51,8 +51,10 @@ class UploadService:
         """Everything the process that holds the plain bytes needs to encrypt and send them.
 
         The nodes must have space for the request's `needed_bytes`, by default the whole content; if that is 0, they
-        accept chunks until they are full. Raises: Refused, Full, Unreachable.
+        accept chunks until they are full. Raises: Refused, Full, Unreachable, Misconfigured (a damaged key).
         """
+        if (damage := self.catalog.writer.key_damage) is not None:  # else the node refuses the ticket, without a remedy
+            raise damage.bare()
         size_bytes = request.size_bytes
         chunk_size = store.chunk_size_bytes
         key = self.catalog.reader.store_key(store.key_name)
