@@ -319,6 +319,18 @@ def test_a_lost_version_is_marked_and_replaces_no_file(federation: TestFederatio
     assert [version.lost for version in list_versions(alice.writer, b"/media/rest")] == [True]
 
 
+def test_nobody_is_asked_for_the_rest_of_a_released_version(federation: TestFederation) -> None:
+    """Its broken chunks stay in the quarantine."""
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    (old,) = put_versions(alice, store, 1, [ALICE])
+    put_versions(alice, store, 1, [ALICE], inode=alice.reader.tree.resolve(b"/media/" + old.hex().encode()).number)
+    holdings.lose(alice.writer, [(store, old)])
+    assert alice.reader.partial_holders(store, old) == [ALICE]
+    alice.writer.append_store(store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=old)]))
+    assert alice.reader.partial_holders(store, old) == []
+
+
 def test_a_portion_of_missing_copies_is_found_without_reading_the_others(federation: TestFederation) -> None:
     alice = federation.catalogs["alice"]
     federation.add("bob")

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, put_film
 
-from collective.catalog import Catalog, datastores
+from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.requests.planner import Planner
 from collective.core.errors import Conflict, NotFound, Refused
@@ -184,6 +184,16 @@ def test_a_change_that_waited_for_the_owner_is_not_undone_unasked(federation: Te
     commit(alice, queued.changes)
     with pytest.raises(Refused, match="reached its owner later"):
         restore(alice, at, delete=True)
+
+
+def test_a_content_that_no_home_holds_replaces_no_file(federation: TestFederation, alice: Catalog) -> None:
+    version_id = put_film(alice, b"/m/in/film", [alice.own_domain])
+    at = moment(federation)
+    put(alice, b"/m/in/film", b"readable")
+    before = contents(alice)
+    holdings.lose(alice.writer, [(alice.reader.datastores()[0].feed_id, version_id)])
+    assert restore(alice, at).notes[0].startswith("1 file not replaced, such as /m/in/film")
+    assert contents(alice) == before
 
 
 def test_another_place_must_be_free(federation: TestFederation, alice: Catalog) -> None:

@@ -276,8 +276,7 @@ async def test_large_data_is_synced_though_a_sync_came_while_it_was_written(
     assert synced == [with_data.descriptor, journal._active.descriptor]
 
 
-async def test_a_torn_blob_counts_only_after_a_power_failure(place: Place) -> None:
-    """With the machine up the page cache tears nothing; after a reboot the data is checked too."""
+async def test_a_torn_blob_ends_what_counts(place: Place) -> None:
     journal = await place.open()
     first = await journal.append_write(INO, 0, b"A" * MIB, 1)
     await journal.append_write(INO, 0, b"B" * MIB, 1)

@@ -59,6 +59,13 @@ async def killed_journal(tmp_path: Path, size_bytes: int, *, synced: bool = True
     return tmp_path / "journal-1/00000001.segment"
 
 
+async def test_a_new_segment_without_its_head_is_no_damage(tmp_path: Path) -> None:
+    """The power was cut after all earlier segments had been settled and deleted."""
+    segment = await killed_journal(tmp_path, 100)
+    segment.rename(segment.with_stem("00000002")).write_bytes(b"")
+    assert recovered(segment.parent).damage is None
+
+
 @pytest.mark.parametrize("size_bytes", [100, 100 * KIB, 300 * KIB])
 async def test_damaged_data_costs_only_its_file(
     tmp_path: Path, size_bytes: int, monkeypatch: pytest.MonkeyPatch

@@ -627,7 +627,7 @@ class Reader:
             " SELECT m.domain FROM versions v CROSS JOIN members m CROSS JOIN stated_copies s ON s.domain = m.domain"
             " AND s.feed_id = ?1 AND s.version_id = ?2 WHERE v.feed_id = ?1 AND v.version_id = ?2 AND NOT m.removed"
             " AND CASE WHEN s.held THEN m.domain NOT IN whole"
-            " ELSE m.domain = v.writer OR NOT EXISTS (SELECT 1 FROM whole) END",
+            " ELSE NOT v.released AND (m.domain = v.writer OR NOT EXISTS (SELECT 1 FROM whole)) END",
             store_id,
             version_id,
         )

@@ -19,7 +19,9 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
+from collective.catalog.requests.versions import is_lost
 from collective.core.errors import Conflict, Refused
+from collective.core.sizes import format_count
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
@@ -82,6 +84,7 @@ class _Restore:
         self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000, plan.now)
         self.report = control_pb2.RestoreReport()
         self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
+        self._lost: Spool[list[bytes]] = Spool(plan.changes.folder)  # paths whose earlier content no home holds
         self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
         self._lost_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
         self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
@@ -108,6 +111,9 @@ class _Restore:
                     self._collect(_Pair(names, then, now), then)
                     if then.is_directory:
                         waiting.append(self._children(names, then, now))
+        if self._lost:
+            files, first = format_count(len(self._lost), "file"), self._plan.shown(self._lost[0])
+            self.report.notes.append(f"{files} not replaced, such as {first}: no home holds the content of that time")
 
     def _remove_later(self, names: list[bytes], now: Node) -> Generator[None, None, bool]:
         """Count what was added since. Returns whether it is removed."""
@@ -132,7 +138,10 @@ class _Restore:
 
     def _collect(self, pair: _Pair, then: Node) -> None:
         now = pair.now
-        if _has_links(then) and (now is None or now.number != then.number):
+        is_replacing = now is not None and now.version_id != then.version_id
+        if is_replacing and is_lost(self._plan.writer.reader, self._plan.store.feed_id, then.version_id):
+            self._lost.extend([pair.names])
+        elif _has_links(then) and (now is None or now.number != then.number):
             self._lost_links.extend([pair])
         elif now is None or _has_links(then) or _has_links(now) or not self._is_unchanged(then, now):
             self._pairs.extend([pair])

@@ -174,7 +174,7 @@ def recover(folder: Path, observer: Observer) -> Recovery:
         reason = error.message
     if has_torn_blob := _end_at_torn_blob(segments, scan, synced):
         reason = "data is torn"
-    end = (segments[-1].number, segments[-1].end) if segments else (0, 0)
+    end = (segments[-1].number, segments[-1].end) if segments else (paths[0][0], 0)
     damage = None
     inos = frozenset(one.ino for one in scan.damaged if has_torn_blob or scan.live.get(one.seq) == one)
     if inos or end < synced:
