@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
@@ -22,8 +22,9 @@ from collective.cli.arguments import (
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
+from collective.cli.restore_at import restore_at
 from collective.cli.times import at_option, shown_moment
-from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.daemon.home_folder import HomeFolder
@@ -109,7 +110,7 @@ def restore(
         _restore_version(home, address, seq, destination)
     else:
         change = control_pb2.RestoreAt(at_milliseconds=int(at * 1000), delete=delete, dry_run=dry_run, force=force)
-        _restore_at(home, address, destination, change)
+        restore_at(home, address, destination, change)
 
 
 def _restore_version(home: HomeFolder, address: str, seq: int, destination: str) -> None:
@@ -127,55 +128,6 @@ def _restore_version(home: HomeFolder, address: str, seq: int, destination: str)
     last = max(earlier, key=lambda version: (version.replaced_nanoseconds, version.seq), default=None)
     if target + name != path and last is not None and not last.removed:
         note(f"it replaced a file. To have that back: collective restore {quote(destination)} --version {last.seq}")
-
-
-def _restore_at(home: HomeFolder, address: str, destination: str, change: control_pb2.RestoreAt) -> None:
-    change.path, target, change.owner = places_of(home, address, destination or address, RESTORE_THEN_COPY)
-    change.destination = target if destination else b""
-    if reason := flush_mounts(home, change.path, change.owner, no_writers=not destination):
-        if not (change.force or change.dry_run):
-            hint = "stop that program, or see `collective pending`; --force restores all the same"
-            raise Refused(f"nothing was restored, since a mount is not done there: {reason}", hint)
-        note(f"a mount is not done there: {reason}")
-    report = commit(home, is_large=True, catch_up=True, restore_at=change).report
-    note(*report.notes)
-    restored, later = report.restored, report.later
-    document: dict[str, object] = {
-        "restored": restored.count,
-        "later": later.count,
-        "delete": change.delete,
-        "dry_run": change.dry_run,
-        "notes": list(report.notes),
-    }
-    for key, paths, verb in (
-        ("restored", restored, "restore"),
-        ("later", later, "remove" if change.delete else "keep"),
-    ):
-        if change.dry_run:
-            document[f"{key}_paths"] = [path.decode(errors="surrogateescape") for path in paths.first]
-            say_lines(f"{verb:<8} {shown_name(path, change.owner)}" for path in paths.first)
-            if paths.count > len(paths.first):
-                say(f"{verb:<8} {paths.count - len(paths.first):,} more")
-    print_result(document, _restore_summary(destination or address, change, report))
-
-
-def _restore_summary(address: str, change: control_pb2.RestoreAt, report: control_pb2.RestoreReport) -> Iterator[str]:
-    moment = shown_moment(change.at_milliseconds * 1_000_000)
-    if count := report.restored.count:
-        done = "Would restore" if change.dry_run else "Restored"
-        yield f"{done} {_files_or_folders(count)} in {address} as of {moment}"
-    else:
-        yield f"Nothing to restore in {address} as of {moment}"
-    if count := report.later.count:
-        added = f"{_files_or_folders(count)} added since"
-        if change.delete:
-            yield f"{'Would move' if change.dry_run else 'Moved'} {added} to the trash"
-        else:
-            yield f"{'Would keep' if change.dry_run else 'Kept'} {added}; --delete moves them to the trash"
-
-
-def _files_or_folders(count: int) -> str:
-    return "1 file or folder" if count == 1 else f"{count:,} files and folders"
 
 
 @click.command()
