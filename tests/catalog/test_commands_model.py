@@ -333,7 +333,7 @@ class Model:
             if one.kind == FILE and (at_ns > self.released_ns or (one in standing and one.overwritten_ns < at_ns)):
                 assert path in shown
                 assert past.resolve(address(path)).link_count == [*inodes.values()].count(one)
-        assert shown == shape or past.doubts
+        assert shown == shape or past.gaps
         assert not past.notes or at_ns <= self.released_ns
         for path in ("", *(path for path in shown if shown[path][0] == FOLDER)):
             ino = past.resolve(address(path)).ino

@@ -182,8 +182,10 @@ def test_a_change_that_waited_for_the_owner_is_not_undone_unasked(federation: Te
     at = moment(federation)
     federation.clock.advance(3600)
     commit(alice, queued.changes)
-    with pytest.raises(Refused, match="reached its owner later"):
+    put(alice, b"/m/out/junk")
+    with pytest.raises(Refused, match="/m/in/made before has a change from before that time"):
         restore(alice, at, delete=True)
+    assert restore(alice, at, b"/m/out", delete=True).later.count == 1
 
 
 def test_a_content_that_no_home_holds_replaces_no_file(federation: TestFederation, alice: Catalog) -> None:
@@ -214,7 +216,7 @@ def test_a_later_folder_with_a_datastore_inside_stays(federation: TestFederation
     assert contents(alice).keys() == {b"/later", b"/later/a", b"/later/nested"}
 
 
-def test_it_is_refused_once_contents_of_that_time_are_gone(federation: TestFederation, alice: Catalog) -> None:
+def test_delete_is_refused_once_contents_of_that_time_are_gone(federation: TestFederation, alice: Catalog) -> None:
     """The file would look as if it had been added since."""
     put(alice, b"/m/in/thesis", b"draft")
     at = moment(federation)
@@ -226,7 +228,7 @@ def test_it_is_refused_once_contents_of_that_time_are_gone(federation: TestFeder
     alice.writer.append_store(store.feed_id, operations=[feed_pb2.TreeOperation(forget=forget)])
     with pytest.raises(Refused, match="for good since"):
         restore(alice, at, delete=True)
-    assert "may be missing" in restore(alice, at, force=True).notes[0]
+    assert "may be missing" in restore(alice, at).notes[0]
     assert list(contents(alice)) == [b"/later", b"/thesis"]
 
 

@@ -84,9 +84,13 @@ async def test_the_keys_of_the_cas_may_be_kept_elsewhere(home: Home) -> None:
 async def test_a_key_that_is_damaged_after_the_start_does_not_replace_the_backup(home: Home) -> None:
     async with opened(home) as context:
         context.catalog.writer.publish(make_backup(b"keys", some_public_key(), ALICE))
-        damage(home.identity / "card.key")
-        with pytest.raises(Misconfigured, match="damaged"):
-            await Maintenance(context, Mock(), AsyncMock())._update_keys()
+        heads, maintenance = context.catalog.reader.heads(), Maintenance(context, Mock(), AsyncMock())
+        good = damage(path := home.identity / "root-ca.key")
+        await maintenance._update_keys()
+        assert context.catalog.reader.heads() == heads
+        path.write_bytes(good)  # it was only half written
+        await maintenance._update_keys()
+        assert context.catalog.reader.heads() != heads
 
 
 async def test_a_member_record_that_arrives_after_the_start_counts(home: Home) -> None:

@@ -144,7 +144,7 @@ def find_key_damage(directory: Path, reader: Reader) -> Misconfigured | None:
 
 
 def check_keys(directory: Path, writer: FeedWriter) -> None:
-    """Call it before anything is published that is made from a key. After a mismatch the writer signs nothing more."""
+    """Call it before the keys that were loaded at the start are used. After a mismatch the writer signs nothing."""
     writer.key_damage = writer.key_damage or find_key_damage(directory, writer.reader)
 
 

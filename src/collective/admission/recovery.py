@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.enrolment import LIFETIME_SECONDS, redeem_code
 from collective.admission.key_backup import backed_up_keys, make_backup
-from collective.admission.member_keys import check_keys
+from collective.admission.member_keys import find_key_damage
 from collective.catalog import Catalog, Member
 from collective.catalog.enrolments import add_enrolment
 from collective.catalog.invites import Invitation
@@ -41,7 +41,8 @@ class RecoveryService:
         self, caller: Caller, request: admission_pb2.SetRecoveryKeyRequest
     ) -> admission_pb2.SetRecoveryKeyReply:
         """Publish a backup of this home's keys, encrypted to this public key. Earlier recovery words cannot open it."""
-        check_keys(self.home.identity_directory, self.catalog.writer)
+        if (damage := find_key_damage(self.home.identity_directory, self.catalog.reader)) is not None:
+            raise damage
         backup = make_backup(backed_up_keys(self.home.identity_directory), request.words_key, self.catalog.own_domain)
         await self.home.publish(self.catalog, backup)
         return admission_pb2.SetRecoveryKeyReply()

@@ -51,7 +51,7 @@ def _summary(address: str, change: control_pb2.RestoreAt, report: control_pb2.Re
         done = "Would restore" if change.dry_run else "Restored"
         yield f"{done} {_files_or_folders(count)} in {address} as of {moment}"
     else:
-        yield f"Nothing to restore in {address} as of {moment}"
+        yield f"Nothing {'would be' if change.dry_run else 'was'} restored in {address} as of {moment}"
     if count := report.later.count:
         added = f"{_files_or_folders(count)} added since"
         if change.delete:

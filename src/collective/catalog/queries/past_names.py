@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import stat
 from bisect import bisect_right
 from collections import Counter
@@ -25,12 +24,12 @@ _IN_TRASH = (
 class PastNames:
     """The names lost and gained after an entry, except what the tables show: new files, and last names in the trash."""
 
-    def __init__(self, last_seq: int | None = None) -> None:
-        """`last_seq`: the last entry of that time. Without it nothing is undone, which gives the latest names."""
-        self._read_seq = last_seq
+    def __init__(self, last_seq: int | None = None, at_ns: int = 0) -> None:
+        """`last_seq`: the last entry up to `at_ns`. Without it nothing is undone, which gives the latest names."""
+        self._read_seq, self._at_ns = last_seq, at_ns
         self.later_folders: set[int] = set()
         self.rewritten: set[int] = set()  # files that existed then, and were written to since
-        self.first_delayed_ns = math.inf  # when the earliest change was made that reached the owner much later
+        self.delayed: set[int] = set()  # inodes with a change from before that time that reached the owner much later
         self.last_forgotten = 0  # contents that ended up to this change may have been deleted for good since
         self.lost: dict[int, dict[bytes, int]] = {}  # by folder and name: the inode that had it then
         self._lost_links: Counter[int] = Counter()  # by inode: its link count then, less its last one
@@ -63,7 +62,7 @@ class PastNames:
         seqs, self._read_seq = range(feed.opened_seq, self._read_seq, -1), feed.opened_seq
         if not (self.lost or self._gained or self.rewritten):
             return self._read(reader, store, feed.id, seqs)
-        newer = PastNames()
+        newer = PastNames(at_ns=self._at_ns)
         if not newer._read(reader, store, feed.id, seqs):
             return False
         for folder, names in newer.lost.items():
@@ -75,7 +74,7 @@ class PastNames:
         self._lost_links.update(newer._lost_links)
         self.later_folders |= newer.later_folders
         self.rewritten |= newer.rewritten
-        self.first_delayed_ns = min(self.first_delayed_ns, newer.first_delayed_ns)
+        self.delayed |= newer.delayed
         self.last_forgotten = max(self.last_forgotten, newer.last_forgotten)
         return len(self._lost_links) <= MOST_INODES
 
@@ -85,7 +84,7 @@ class PastNames:
             raw = database.value("SELECT entry FROM entries WHERE feed = ? AND seq = ?", feed, seq)
             if raw is None or (entry := reader.decrypted(parsed := parse_entry(raw))) is None:
                 return False
-            delayed_ns = parsed.header.wall_milliseconds * 1_000_000 - DELAYED_NS
+            delayed_ns = min(self._at_ns, parsed.header.wall_milliseconds * 1_000_000 - DELAYED_NS)
             skipped = database.column("SELECT number FROM refused WHERE tree = ? AND seq = ?", store.store_number, seq)
             removed = [bounded(n) for one in entry.operations if (n := one.unlink.inode or one.rename.replaced_inode)]
             to_trash = {change for (change,) in database.rows_in(_IN_TRASH, store.store_number, ids=removed)}
@@ -93,7 +92,8 @@ class PastNames:
                 if change % CHANGES_PER_SEQ not in skipped:
                     self._undo(operation, is_in_trash=change in to_trash)
                     if 0 < operation.time_nanoseconds < delayed_ns:
-                        self.first_delayed_ns = min(self.first_delayed_ns, operation.time_nanoseconds)
+                        number = operation.create.inode or operation.set_content.inode or operation.rename.inode
+                        self.delayed.add(bounded(number))
             if len(self._lost_links) > MOST_INODES:
                 return False
         return True

@@ -33,7 +33,6 @@ FILE_MODE = stat.S_IFREG | 0o644
 LATER_NAMES = "that path is newer: this is what was renamed or moved there, as it was at that time"
 UNKNOWN_NAMES = "has changed much since: renamed files have their latest names, and removed hard links are missing"
 FORGOTTEN = "has lost removed or overwritten files for good since: some of what was there may be missing"
-DELAYED = "has changes that were made before that time and reached its owner later: they count as later"
 NOT_KEPT = "the content of that time is not kept, as when a file was new and empty, or open for writing"
 _GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 # The steps of a recursive `below(n)` in the tree ?1: what stands in these folders, and what was removed from them.
@@ -63,15 +62,17 @@ class PastTree:
         self._past_names: dict[bytes, PastNames] = {}  # by DataStore
         self._parents: dict[int, int] = {}  # by ino: where each folder was last listed
         self.doubts: builtins.list[str] = []  # why the answers so far may differ from what was there
+        self.gaps: dict[bytes, str] = {}  # by DataStore: why they may lack files
         self.left_out: set[tuple[int, bytes]] = set()  # (folder's ino, name) of files whose content then is not kept
 
     @property
     def notes(self) -> builtins.list[str]:
         """For the user, about the answers so far."""
-        if not self.left_out:
-            return self.doubts
-        files, name = format_count(len(self.left_out), "file"), path_text(min(self.left_out)[1])
-        return [*self.doubts, f"{files} left out, such as {name}: {NOT_KEPT}"]
+        notes = [*self.doubts, *self.gaps.values()]
+        if self.left_out:
+            files, name = format_count(len(self.left_out), "file"), path_text(min(self.left_out)[1])
+            notes.append(f"{files} left out, such as {name}: {NOT_KEPT}")
+        return notes
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
         """A path that only later renames have made is accepted, with a note. Raises: NotFound, Refused."""
@@ -135,7 +136,9 @@ class PastTree:
         path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
         for inner in tree.namespace.roots.values():
             if path_covers(path, shown := tree.shown_path(inner)) and self._last_change(inner) >= CHANGES_PER_SEQ:
-                self._note(f"the DataStore {path_text(shown)} may be left out: ask for it by that path")
+                note = f"the DataStore {path_text(shown)} may be left out: ask for it by that path"
+                if note not in self.doubts:
+                    self.doubts.append(note)
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -246,20 +249,21 @@ class PastTree:
     def _names(self, store: DataStore) -> PastNames:
         if store.feed_id not in self._past_names:
             last_seq = self._last_change(store) // CHANGES_PER_SEQ
-            self._past_names[store.feed_id] = PastNames(None if self._is_one_store else last_seq)  # a restore: latest
+            # `trash restore` takes the latest names
+            self._past_names[store.feed_id] = PastNames(None if self._is_one_store else last_seq, self._at_ns)
         if not self._past_names[store.feed_id].catch_up(self._reader, store):
             self._past_names[store.feed_id] = PastNames()
             self.doubts.append(f"{path_text(store.path)} {UNKNOWN_NAMES}")
         names = self._past_names[store.feed_id]
         if names.last_forgotten > self._last_change(store):
-            self._note(f"{path_text(store.path)} {FORGOTTEN}")
-        if names.first_delayed_ns <= self._at_ns:
-            self._note(f"{path_text(store.path)} {DELAYED}")
+            self.gaps[store.feed_id] = f"{path_text(store.path)} {FORGOTTEN}"
         return names
 
-    def _note(self, text: str) -> None:
-        if text not in self.doubts:
-            self.doubts.append(text)
+    def was_delayed(self, store: DataStore, number: int) -> bool:
+        """Whether an inode has a change from before that time that counts as later, since it waited for the owner.
+        As far as the answers so far have read the entries."""
+        names = self._past_names.get(store.feed_id)
+        return names is not None and number in names.delayed
 
     def _existed_then(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
         """Those of a folder's present nodes that existed then, by name."""

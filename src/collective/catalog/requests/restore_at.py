@@ -51,15 +51,17 @@ def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.Rest
         raise Conflict(f"{plan.shown(names)} is there already", "give --as a free name")
     yield from restore.compare(_Pair(names, then, now))
     yield from restore.bring_back()
-    risks = yield from _risks(plan)
-    if (doubts := [*restore.past.doubts, *risks]) and not (request.force or request.dry_run or request.destination):
+    risks = yield from _risks(plan, restore.past)
+    gaps = restore.past.gaps.values() if request.delete and restore.report.later.count else ()
+    doubts = [*restore.past.doubts, *gaps, *risks]
+    if doubts and not (request.force or request.dry_run or request.destination):
         raise Refused(f"nothing was restored: {'; '.join(doubts)}", "see what it would do: --dry-run; do it: --force")
     restore.report.notes.extend([*restore.past.notes, *risks])
     plan.report = restore.report
 
 
-def _risks(plan: Planner) -> Generator[None, None, list[str]]:
-    """What the plan may replace that no later restore could bring back."""
+def _risks(plan: Planner, past: PastTree) -> Generator[None, None, list[str]]:
+    """Why the plan may undo changes from before that time, or replace what no later restore could bring back."""
     store, risks = plan.store, []
     if plan.changes and plan.writer.reader.has_queued(store.feed_id, WAITING):
         risks.append(f"changes of this home wait for {store.owner}, and count as later than any time")
@@ -71,8 +73,12 @@ def _risks(plan: Planner) -> Generator[None, None, list[str]]:
             yield
         number = change.operation.set_content.inode or change.operation.unlink.inode
         if number and plan.writer.database.has(query, store.store_number, number):
-            path = shown_path(plan.tree.path_of(store, number))
-            return [*risks, f"{path} was not closed by its writer, so its present content would not be kept"]
+            why = "was not closed by its writer, so its present content would not be kept"
+        elif number and past.was_delayed(store, number):
+            why = "has a change from before that time that reached the owner later, and would be undone"
+        else:
+            continue
+        return [*risks, f"{shown_path(plan.tree.path_of(store, number))} {why}"]
     return risks
 
 

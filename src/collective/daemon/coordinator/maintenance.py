@@ -11,7 +11,7 @@ from functools import partial
 
 from collective.admission.key_backup import backed_up_keys, is_of, is_recovered_elsewhere, make_backup
 from collective.admission.machines import machine_keys
-from collective.admission.member_keys import check_keys
+from collective.admission.member_keys import check_keys, find_key_damage
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.rollback_check import is_only_moved
@@ -238,7 +238,8 @@ class Maintenance:
         stamp = home.identity.stat().st_mtime_ns
         if stamp == self._identity_stamp or self._catalog.writer.own_feed_is_unverified():
             return
-        check_keys(home.identity, self._catalog.writer)
+        if find_key_damage(home.identity, self._catalog.reader) is not None:
+            return  # it may be half written; a backup of it would replace the good one
         if changes := await asyncio.to_thread(lambda: list(_key_changes(self._catalog.reader, home))):
             await self._catalog.write(lambda: self._catalog.writer.publish(*changes))
             self._context.after_change()
