@@ -118,7 +118,7 @@ def test_status_says_while_a_server_cannot_be_told(federation: Federation, serve
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     alice.ok("mount", tmp_path / "library", "--read-only")
     alice.ok("mkdir", "/media/films")
-    line = f"jellyfin has not been told of new files: {token} cannot be read"
+    line = f"jellyfin was not notified of new files: {token} cannot be read"
     wait_for(lambda: line in alice.ok("status").out, "status to name the token")
     token.write_text("SECRET\n")
     alice.ok("mkdir", "/media/series")

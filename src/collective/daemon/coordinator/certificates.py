@@ -91,7 +91,7 @@ class Certificates:
                 self._note(await self.catalog.write(lambda: take_authorities(self.directory, root, member_ca)))
 
     def compare_clocks(self, domain: str, their_milliseconds: int) -> bool:
-        """Note the time that a member has just told, 0 if it told none. Returns whether the clocks differ."""
+        """Compare the time in a member's answer, 0 if it has none. Returns whether the clocks differ."""
         ahead = self.catalog.clock.wall() - their_milliseconds / 1000
         if not their_milliseconds or abs(ahead) <= SKEW_SECONDS:
             self.ahead_seconds.pop(domain, None)

@@ -101,7 +101,7 @@ class MediaServers:
         except CollectiveError as error:
             self.observer.warning("notify.failed", server=server.type, reason=error.message, hint=error.hint)
             reason = "; ".join(filter(None, [error.message, error.hint]))
-            self.failures[server.type, server.url] = f"{server.type} has not been told of new files: {reason}"
+            self.failures[server.type, server.url] = f"{server.type} was not notified of new files: {reason}"
             return folders
         self.failures.pop((server.type, server.url), None)
         self.observer.info("notify.told", server=server.type, folders=len(paths))
