@@ -9,12 +9,12 @@ import click
 
 from collective.cli.arguments import current_folder
 from collective.cli.printing import json_option, print_json, say, wants_json
+from collective.core.clock import CLOCK_STEP_SECONDS
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_duration
 from collective.daemon.log_files import LEVELS, PROCESSES, TIME_FORMAT, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
 
-CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
 FOLLOW_SECONDS = 0.5
 COLOURS = {"error": "red", "warning": "yellow"}
 

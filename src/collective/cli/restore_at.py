@@ -21,8 +21,8 @@ def restore_at(home: HomeFolder, address: str, destination: str, change: control
     if reason := flush_mounts(home, change.path, change.owner, no_writers=not destination):
         if not (change.force or change.dry_run):
             hint = "stop that program, or see `collective pending`; --force restores all the same"
-            raise Refused(f"nothing was restored, since a mount is not done there: {reason}", hint)
-        note(f"a mount is not done there: {reason}")
+            raise Refused(f"nothing was restored, since a mount has open or unsent files there: {reason}", hint)
+        note(f"a mount has open or unsent files there: {reason}")
     report = commit(home, is_large=True, catch_up=True, restore_at=change).report
     note(*report.notes)
     restored, later = report.restored, report.later

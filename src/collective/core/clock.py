@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
+
 
 class Clock(Protocol):
     """Two readings: `wall` in seconds since 1970 (may jump), `monotonic` in seconds (never goes back)."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.core.clock import Clock
+from collective.core.clock import CLOCK_STEP_SECONDS, Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
@@ -27,7 +27,6 @@ from collective.wire import admission_pb2
 
 CHECK_SECONDS = 60.0  # a certificate is due 30 days before it expires
 CLOCK_SECONDS = 4.0  # check sooner when the clock is stepped, as often after a boot, or a certificate is invalid
-CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
 SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
 
 

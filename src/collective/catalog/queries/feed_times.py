@@ -44,13 +44,13 @@ def place_to_show(reader: Reader, store: DataStore, at_ns: int, now_ns: float) -
 
 def _count_up_to(times: list[int], at_ns: int, latest_ns: float) -> tuple[int, bool]:
     """How many entries were made up to a time, and whether that is certain. Where the clock was set back, the entry
-    that is dated closest before that time is taken for the last."""
+    that is dated closest before that time is taken for the last. Dates after `latest_ns` are surely wrong."""
     times = list(accumulate(times, _without_jitter))
     _, count = max(((time, count) for count, time in enumerate(times, 1) if time <= at_ns), default=(0, 0))
-    is_in_order = not any(at_ns < time <= latest_ns for time in times[:count]) and all(
-        time > at_ns for time in times[count:]
-    )
-    return count, is_in_order and (count == len(times) or times[count] <= latest_ns)
+    includes_later = any(at_ns < time <= latest_ns for time in times[:count])
+    omits_earlier = any(time <= at_ns for time in times[count:])
+    is_next_undated = count < len(times) and times[count] > latest_ns
+    return count, not (includes_later or omits_earlier or is_next_undated)
 
 
 def _without_jitter(last_ns: int, next_ns: int) -> int:

@@ -90,9 +90,9 @@ class _Restore:
         self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000, plan.now)
         self.report = control_pb2.RestoreReport()
         self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
-        self._lost: Spool[list[bytes]] = Spool(plan.changes.folder)  # paths whose earlier content no home holds
+        self._without_holder: Spool[list[bytes]] = Spool(plan.changes.folder)  # paths whose earlier content is lost
         self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
-        self._lost_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
+        self._missing_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
         self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
         self._taken: PackedMap[int] = PackedMap()  # files that have hard links: present number -> old number
 
@@ -117,8 +117,8 @@ class _Restore:
                     self._collect(_Pair(names, then, now), then)
                     if then.is_directory:
                         waiting.append(self._children(names, then, now))
-        if self._lost:
-            files, first = format_count(len(self._lost), "file"), self._plan.shown(self._lost[0])
+        if self._without_holder:
+            files, first = format_count(len(self._without_holder), "file"), self._plan.shown(self._without_holder[0])
             self.report.notes.append(f"{files} not replaced, such as {first}: no home holds the content of that time")
 
     def _remove_later(self, names: list[bytes], now: Node) -> Generator[None, None, bool]:
@@ -146,14 +146,14 @@ class _Restore:
         now = pair.now
         is_replacing = now is not None and now.version_id != then.version_id
         if is_replacing and is_lost(self._plan.writer.reader, self._plan.store.feed_id, then.version_id):
-            self._lost.extend([pair.names])
+            self._without_holder.extend([pair.names])
         elif _has_links(then) and (now is None or now.number != then.number):
-            self._lost_links.extend([pair])
+            self._missing_links.extend([pair])
         elif now is None or _has_links(then) or _has_links(now) or not self._is_unchanged(then, now):
             self._pairs.extend([pair])
 
     def bring_back(self) -> Iterator[None]:
-        for count, (names, then, now) in enumerate(chain(self._pairs, self._lost_links)):
+        for count, (names, then, now) in enumerate(chain(self._pairs, self._missing_links)):
             assert then is not None
             if count % PAGE_NAMES == 0:
                 yield

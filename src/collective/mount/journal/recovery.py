@@ -38,7 +38,7 @@ from collective.mount.journal.segments import (
     SEGMENT_HEAD_BYTES,
     SYNC_FAILED,
     SYNC_MARK,
-    Position,
+    JournalOffset,
     Segment,
     disk_failure,
     list_segments,
@@ -75,7 +75,7 @@ class Recovery:
 class _Scan:
     """What the segments read so far hold. Settled records are not kept: millions may follow one that is stuck."""
 
-    def __init__(self, first_segment: int, synced: Position) -> None:
+    def __init__(self, first_segment: int, synced: JournalOffset) -> None:
         self._first_segment = first_segment
         self._synced = synced
         self.live: dict[int, Record] = {}
@@ -240,7 +240,7 @@ def verify_segments(segments: Mapping[int, tuple[Segment, int]]) -> None:
             raise Corrupt("records are missing")
 
 
-def _end_at_torn_blob(segments: list[Segment], scan: _Scan, synced: Position) -> bool:
+def _end_at_torn_blob(segments: list[Segment], scan: _Scan, synced: JournalOffset) -> bool:
     """Check the data of blobs. End `segments` before the first record behind the sync mark whose blob fails; whether
     there is one. Those that fail before the mark are added to `scan.damaged`."""
     by_number = {segment.number: segment for segment in segments}
@@ -258,7 +258,9 @@ def _end_at_torn_blob(segments: list[Segment], scan: _Scan, synced: Position) ->
     return False
 
 
-def _keep_damaged(paths: Sequence[tuple[int, Path]], inos: frozenset[int], end: Position, synced: Position) -> Damage:
+def _keep_damaged(
+    paths: Sequence[tuple[int, Path]], inos: frozenset[int], end: JournalOffset, synced: JournalOffset
+) -> Damage:
     """Link the segments into a new folder, and copy the one that may be cut at `end`. A recovery that is repeated uses
     the same folder. Raises: Full, Unreachable."""
     folder = paths[0][1].parent

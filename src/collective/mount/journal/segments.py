@@ -33,7 +33,7 @@ SYNC_MARK = "synced"  # likewise
 _SYNC_MARK = struct.Struct(">IQ")
 COPY_BYTES = 1 << 20
 
-Position = tuple[int, int]
+JournalOffset = tuple[int, int]
 """A segment's number, and an offset in it."""
 
 
@@ -48,7 +48,7 @@ def list_segments(folder: Path) -> list[tuple[int, Path]]:
     return sorted((int(path.stem), path) for path in list_folder(folder, "*" + SUFFIX) if path.stem.isdigit())
 
 
-def write_sync_mark(folder: Path, synced: Position) -> None:
+def write_sync_mark(folder: Path, synced: JournalOffset) -> None:
     """Record up to where the journal is durable. The mark itself is not synced: an older one only claims less.
     Raises: OSError."""
     raw = _SYNC_MARK.pack(*synced)
@@ -59,7 +59,7 @@ def write_sync_mark(folder: Path, synced: Position) -> None:
         os.close(descriptor)
 
 
-def read_sync_mark(folder: Path) -> Position:
+def read_sync_mark(folder: Path) -> JournalOffset:
     """(0, 0) if there is no valid one."""
     with suppress(OSError):
         mark = (folder / SYNC_MARK).read_bytes()

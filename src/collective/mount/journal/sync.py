@@ -24,7 +24,7 @@ from pathlib import Path
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.mount.journal.recovery import verify_segments
-from collective.mount.journal.segments import SYNC_FAILED, Position, Segment, disk_failure, write_sync_mark
+from collective.mount.journal.segments import SYNC_FAILED, JournalOffset, Segment, disk_failure, write_sync_mark
 
 REPAIR_SECONDS = 10.0  # between two attempts: each may write the whole journal
 PINNED_SECONDS = 0.001
@@ -48,7 +48,7 @@ class SegmentSync:
         self.failure: CollectiveError | None = None
         """The error of a failed sync, until it is repaired."""
         self._repair_at = 0.0
-        self._unmarked: Position | None = None
+        self._unmarked: JournalOffset | None = None
 
     def check(self) -> None:
         """Raises: the failure."""
