@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import random
+import zlib
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -78,7 +79,7 @@ class Model:
         except (Misconfigured, NotFound, Refused):
             return  # in recovery mode, or its own definitions are not back yet
         self.told.append(f"{name} writes {path.decode()} as {position.epoch_number}.{position.seq}")
-        content = feed_pb2.Content(size_bytes=len(data), inline=data).SerializeToString()
+        content = feed_pb2.Content(size_bytes=len(data), inline=data, inline_crc32=zlib.crc32(data)).SerializeToString()
         self.writes.append(Write(name, content, position.hash))
 
     def roll_back(self, name: str) -> None:

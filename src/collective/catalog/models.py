@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from shlex import quote
@@ -11,10 +12,15 @@ from typing import NamedTuple, TypeVar
 from cryptography import x509
 
 from collective.core.address import member_identity
+from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
 from collective.wire import control_pb2, feed_pb2
 
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
+DAMAGED_ROW_HINT = (
+    "look at the disk's health; then put the file again, or rebuild the database from friends' homes"
+    " (the manual: An old database)"
+)
 DELETED = b"/.deleted"  # the parent path of deleted DataStores; earlier releases show them there, empty
 _AnyNode = TypeVar("_AnyNode")
 
@@ -155,13 +161,31 @@ def leading_folder(ino: int) -> Node:
 
 
 class Inline(NamedTuple):
-    """Content that lives in the row itself."""
+    """Content that lives in the row itself. `failed_crc32`: the checksum that `stored` should have, if it does not.
 
-    data: bytes
+    A damaged file can still be removed and replaced, so only `data` fails.
+    """
+
+    stored: bytes
+    failed_crc32: int | None = None
+
+    def check(self) -> None:
+        """Raises: Corrupt."""
+        if self.failed_crc32 is not None:
+            raise Corrupt("the file is damaged in this home's database", DAMAGED_ROW_HINT)
+
+    @property
+    def data(self) -> bytes:
+        """Raises: Corrupt."""
+        self.check()
+        return self.stored
 
     def to_content(self) -> feed_pb2.Content:
         """As feeds carry it."""
-        return feed_pb2.Content(size_bytes=len(self.data), inline=self.data)
+        return feed_pb2.Content(size_bytes=len(self.stored), inline=self.stored, inline_crc32=self.failed_crc32)
+
+
+NO_CONTENT = Inline(b"")
 
 
 @dataclass(frozen=True)
@@ -186,12 +210,17 @@ class VersionReference:
         )
 
 
+def is_damaged(content: feed_pb2.Content) -> bool:
+    """Whether an inline content differs from its checksum. Rows that earlier releases wrote have none."""
+    return content.HasField("inline_crc32") and content.inline_crc32 != zlib.crc32(content.inline)
+
+
 def content_in(store_id: bytes, content: feed_pb2.Content | None) -> Inline | VersionReference:
     """Where a content of a DataStore is; None: an empty file."""
     if content is None:
-        return Inline(b"")
+        return NO_CONTENT
     if not content.version_id:
-        return Inline(content.inline)
+        return Inline(content.inline, content.inline_crc32 if is_damaged(content) else None)
     return VersionReference(
         store_id, content.version_id, content.size_bytes, tuple(content.key_pages), content.key_name, content.hole_bytes
     )

@@ -1799,6 +1799,7 @@ class Content(_message.Message):
     KEY_NAME_FIELD_NUMBER: _builtins.int
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    INLINE_CRC32_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     inline: _builtins.bytes
     """up to 4,096 bytes live in the row"""
@@ -1808,6 +1809,8 @@ class Content(_message.Message):
     """the DataStore key the key pages are sealed under"""
     hole_bytes: _builtins.int
     """of a version of several chunks: those that are all zeros, and stored nowhere"""
+    inline_crc32: _builtins.int
+    """in a tree, against a disk that changes `inline`; ignored in an operation"""
     @_builtins.property
     def key_pages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -1824,12 +1827,15 @@ class Content(_message.Message):
         key_name: _builtins.bytes = ...,
         hole_bytes: _builtins.int = ...,
         removed: Global___InodeAttributes | None = ...,
+        inline_crc32: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_inline_crc32", b"_inline_crc32", "inline_crc32", b"inline_crc32", "removed", b"removed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hole_bytes", b"hole_bytes", "inline", b"inline", "key_name", b"key_name", "key_pages", b"key_pages", "removed", b"removed", "size_bytes", b"size_bytes", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_inline_crc32", b"_inline_crc32", "hole_bytes", b"hole_bytes", "inline", b"inline", "inline_crc32", b"inline_crc32", "key_name", b"key_name", "key_pages", b"key_pages", "removed", b"removed", "size_bytes", b"size_bytes", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__inline_crc32: _TypeAlias = _typing.Literal["inline_crc32"]  # noqa: Y015
+    _WhichOneofArgType__inline_crc32: _TypeAlias = _typing.Literal["_inline_crc32", b"_inline_crc32"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__inline_crc32) -> _WhichOneofReturnType__inline_crc32 | None: ...
 
 Global___Content: _TypeAlias = Content  # noqa: Y015
 

@@ -17,14 +17,14 @@ from blake3 import blake3
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.commit.preconditions import content_of, expectation_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node, path_text
+from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, is_damaged, path_text
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.state.kept_files import has_housekeeping_name
 from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
-from collective.core.errors import Conflict, NotFound
+from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -103,9 +103,12 @@ class Planner:
         return Plan(self.store, self.changes, self._copied_xattrs, self.report)
 
     def add(self, **change: object) -> submit_pb2.StagedOperation:
-        """One more operation."""
+        """One more operation. Raises: Corrupt, for a copy of a damaged content."""
         place = len(self.changes).to_bytes(8, "big")
         operation = feed_pb2.TreeOperation(actor=self._actor, **change)  # type: ignore[arg-type]
+        if is_damaged(content_of(operation)):
+            name = path_text(operation.create.name) or "the file"
+            raise Corrupt(f"the content for {name} is damaged in this home's database", DAMAGED_ROW_HINT)
         operation.id.random = blake3(self._random + place + operation.SerializeToString()).digest(16)
         operation.id.writer, operation.time_nanoseconds = self.writer.own_domain, self._time_ns
         self.changes.append(submitted := submit_pb2.StagedOperation(operation=operation))

@@ -229,8 +229,7 @@ def _has_content(plan: Planner, existing: Node, kind: int, request: control_pb2.
         return True
     if request.content.version_id or existing.version_id:
         return existing.version_id == request.content.version_id
-    content = plan.tree.content(existing)
-    return isinstance(content, Inline) and content.data == request.content.inline
+    return plan.tree.content(existing) == Inline(request.content.inline)
 
 
 def _check_expected(request: control_pb2.PutFile, existing: Node | None) -> None:

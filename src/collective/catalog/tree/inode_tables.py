@@ -10,6 +10,7 @@ once. Until then the database is unchanged, so the owner can also try changes he
 from __future__ import annotations
 
 import stat
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -277,7 +278,9 @@ def _columns(content: feed_pb2.Content) -> tuple[bytes | None, bytes | None]:
     """(version_id, content)."""
     if not content.version_id and not content.inline:
         return None, None
-    if content.HasField("removed"):  # only the history may set this field
-        content = feed_pb2.Content.FromString(content.SerializeToString())
-        content.ClearField("removed")
-    return content.version_id or None, content.SerializeToString()
+    stored = feed_pb2.Content()
+    stored.CopyFrom(content)
+    stored.ClearField("removed")  # only the history may set this field
+    if not content.version_id:
+        stored.inline_crc32 = zlib.crc32(content.inline)
+    return content.version_id or None, stored.SerializeToString()

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from collective.catalog.models import DataStore, Inline, Node, content_in, folder_entries, path_text
+from collective.catalog.models import NO_CONTENT, DataStore, Node, content_in, folder_entries, path_text
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, InodeRow, apply_operation
 from collective.catalog.tree.overrides import (
@@ -90,7 +90,7 @@ class Overlay:
             for override in state.touched if self._read_content else ():
                 if isinstance(override, NodeOverride):
                     self._unpacked.add(override)
-                    if isinstance(override.content, Contents) and override.content != Inline(b""):
+                    if isinstance(override.content, Contents) and override.content != NO_CONTENT:
                         override.content = seq
         return reason
 

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from collective.catalog.models import DataStore, Node, VersionReference
+from collective.catalog.models import DataStore, Inline, Node, VersionReference
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_VERSION_PAGES
 from collective.core.observe import Observer
@@ -156,7 +156,7 @@ class FileContents:
             if not size_bytes:
                 await self._wait_for_rewrite_space(node)
             await self._journal.wait_for_space(0)
-        file = self._begin(node)
+        file = self._begin(node, empties=not size_bytes)
         self.write_back.truncate(file, size_bytes, self._wall_ns())
         self._dirty.need.reserved.cut(file.ino, size_bytes)
         self._dirty.need.reserved.update(file.ino, size_bytes, file.hole_bytes, is_stored=False)
@@ -222,9 +222,10 @@ class FileContents:
             if size_bytes > MAX_VERSION_PAGES * CHUNKS_PER_PAGE * chunk_size:
                 raise OSError(errno.EFBIG, "the file would be too large")
 
-    def _begin(self, node: Node) -> DirtyFile:
+    def _begin(self, node: Node, *, empties: bool = False) -> DirtyFile:
         """The dirty file, created if need be. The caller must change it before any `await`: only a change keeps it in
-        the table, or takes it out again. Raises: OSError (ESTALE: it was removed meanwhile, and is not open)."""
+        the table, or takes it out again. Raises: OSError (ESTALE: it was removed meanwhile, and is not open),
+        Corrupt (the change could never be sent)."""
         file, is_open = self._dirty.get(node.ino), node.ino in self.open_inodes
         if file is None or not is_open:
             try:
@@ -236,6 +237,8 @@ class FileContents:
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
             base = self._base(node)
+            if isinstance(base, Inline) and not empties:
+                base.check()
             file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._view.place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from collective.catalog.models import Node
+from collective.catalog.models import NO_CONTENT, Inline, Node
 from collective.core.bounded_map import BoundedMap
 from collective.mount.files.growth import Growth
 from collective.mount.read.contents import Content
@@ -35,7 +35,7 @@ class OpenInode:
     ino: int
     node: Node
     key: Hashable = None
-    inline: bytes = b""
+    inline: Inline = NO_CONTENT
     content: Content | None = None
     seen: int = CHANGED_HERE
     handles: set[FileHandle] = field(default_factory=set)

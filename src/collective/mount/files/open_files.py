@@ -27,7 +27,7 @@ from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from collective.catalog.models import Inline, Node, VersionReference
+from collective.catalog.models import NO_CONTENT, Inline, Node, VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.tasks import Tasks
@@ -351,16 +351,16 @@ class OpenFiles:
 
     @staticmethod
     def _key(contents: Inline | VersionReference) -> Hashable:
-        return hash(contents.data) if isinstance(contents, Inline) else content_key(contents)
+        return hash(contents) if isinstance(contents, Inline) else content_key(contents)
 
     def _use(self, opened: OpenInode, contents: Inline | VersionReference) -> None:
         """Read the file's stored bytes from `contents` from now on."""
         key = self._key(contents)
         if key == opened.key:
             return
-        before, opened.content, opened.inline = opened.content, None, b""
+        before, opened.content, opened.inline = opened.content, None, NO_CONTENT
         if isinstance(contents, Inline):
-            opened.inline = contents.data
+            opened.inline = contents
         else:
             opened.content = self.reader.open(contents)
         if opened.key is None:
@@ -391,7 +391,7 @@ class OpenFiles:
             if pieces is not None and (len(pieces) != 1 or pieces[0].seq != BASE):
                 return await self._read_pieces(opened, pieces, offset, is_needed, direct=direct)
             if content is None:
-                return opened.inline[offset:end]
+                return opened.inline.data[offset:end]
             if offset >= content.last_quarter and self.reader.is_nearly_played(content):
                 self.prefetcher.nearly_played(opened.ino)
             content.thread = handle.thread
@@ -447,7 +447,7 @@ class OpenFiles:
                 below.append(piece)
         for piece in below:
             if content is None:
-                data: bytes | memoryview = inline[piece.start : piece.end]
+                data: bytes | memoryview = inline.data[piece.start : piece.end]
             else:
                 data = await self.reader.read(content, piece.start, piece.end - piece.start, is_needed, direct=direct)
             whole[piece.start - offset : piece.end - offset] = data

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from collective.catalog import Inline, Node, VersionReference
-from collective.catalog.models import content_in
+from collective.catalog.models import NO_CONTENT, content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import Corrupt
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
@@ -32,11 +32,10 @@ IN_FIRST_WRITE = -1
 """In place of a base record's seq: the file was empty, and its first write record says so."""
 LAST_BLOCK_BYTES = 64 * KIB  # above the blocks of encrypting file systems: gocryptfs has 4 KiB
 _NEVER = 1 << 62
-_NOTHING = Inline(b"")
 
 
 def base_size(base: Base) -> int:
-    return len(base.data) if isinstance(base, Inline) else base.size_bytes
+    return len(base.stored) if isinstance(base, Inline) else base.size_bytes
 
 
 def _hole_bytes(base: Base) -> int:
@@ -187,7 +186,7 @@ class DirtyFile:
     def is_blank(self) -> bool:
         """Whether it has no base, and nothing in the journal."""
         touched = self.base_seq or self.records or self.size_bytes or self.upto or self.provisional
-        return not touched and self.base == _NOTHING  # an empty version is not nothing: it is expected by its id
+        return not touched and self.base == NO_CONTENT  # an empty version is not nothing: it is expected by its id
 
     def shown(self, node: Node) -> Node:
         """The file's node with the size and times of these changes."""
