@@ -243,7 +243,7 @@ class Home(HomeFolder):
 
     def note_words_checked(self, now: float) -> None:
         """The owner has typed the recovery words, and they opened the key backup. `now` in seconds since 1970."""
-        replace_file(self.path / "words-checked", f"{int(now)}\n".encode())
+        replace_file(self.path / "words-checked", f"{now:.3f}\n".encode())
 
     def words_checked(self) -> float | None:
         """When that was last."""
