@@ -45,6 +45,17 @@ def test_ipv6_where_there_is_nothing_else(monkeypatch: pytest.MonkeyPatch) -> No
     assert own_addresses("::") == [("direct", "2001:db9::10")]
 
 
+def test_temporary_and_deprecated_addresses_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    flags = {"1": "01", "2": "21", "3": "a0", "4": "80"}
+    table = "".join(f"20010db9{last:0>24} 02 40 00 {bits} cable7\n" for last, bits in flags.items())
+    ips = [ifaddr.IP((f"2001:db9::{last}", 0, 0), 64, "cable7") for last in flags]
+    monkeypatch.setattr("ifaddr.get_adapters", lambda: [ifaddr.Adapter("cable7", "cable7", ips)])
+    monkeypatch.setattr(subject, "text_or_empty", lambda path: table if path.name == "if_inet6" else "")
+    assert own_addresses("::") == [("direct", "2001:db9::4")]
+    del ips[-1]
+    assert len(own_addresses("::")) == 3, "they are better than none"
+
+
 async def test_a_look_that_fails_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process without a free descriptor cannot ask; it goes on with what it knew. The first answer is news: an
     address may have come while the process started."""

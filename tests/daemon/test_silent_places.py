@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.core.errors import Refused
+from collective.core.errors import Refused, Unreachable
 from collective.core.observe import SILENT, Observer
 from collective.daemon import node_registration
 from collective.daemon.certificates import renew_if_ended
@@ -229,3 +229,12 @@ async def test_a_refusal_is_reported_rather_than_a_dead_address(alice: Coordinat
         places = [f"127.0.0.1:{port}" for port in (closed.getsockname()[1], await alice.answer_guests())]
         with pytest.raises(Refused, match="the invite is used up"):
             await look_up(keys, places, CLOCK)
+
+
+async def test_a_code_whose_addresses_are_all_dead_names_each() -> None:
+    keys = invite_keys(parse_invite_code(new_invite(admission_pb2.InviteTerms())[0]))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        port = closed.getsockname()[1]
+        with pytest.raises(Unreachable, match=f"at localhost:{port}; .* at 127.0.0.1:{port}"):
+            await look_up(keys, [f"127.0.0.1:{port}", f"localhost:{port}"], CLOCK)

@@ -36,7 +36,7 @@ def test_who_listens_there_is_reached_there(host, port):
 
 def test_who_listens_everywhere_is_reached_by_loopback():
     assert reached_from_here("0.0.0.0", 8001) == "127.0.0.1:8001"
-    assert reached_from_here("::", 8001) == "[::1]:8001"
+    assert reached_from_here("::", 8001) == "127.0.0.1:8001"
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
+from itertools import product
 
 import click
 
@@ -18,6 +19,7 @@ from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
 from collective.net.endpoints import parse_host_port
 from collective.net.rpc.calls import UNKNOWN_NAME
+from collective.net.tls import NO_DNS_ANSWER, STALL_HINT, STALLS
 from collective.wire import control_pb2, feed_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
@@ -70,7 +72,7 @@ def _run_checks(home: Home) -> list[Check]:
         *_router(reach),
         *_ports(reach, paths, any_peers=bool(document["peers"])),
         *_other_ports(reach, home.listening() if document["peers"] else ()),
-        *_unknown_names(paths),
+        *_failed_dials(paths),
         *(
             Check("health", finding["severity"], finding["message"], finding["mend"])
             for finding in document["findings"]
@@ -130,12 +132,14 @@ def _other_ports(reach: control_pb2.CheckReachReply, listening: Sequence[feed_pb
                 yield Check("endpoint", "warning", message, mend)
 
 
-def _unknown_names(paths: control_pb2.ShowPathsReply) -> Iterator[Check]:
-    mend = "check this machine's name server; else that member corrects its DNS record or `network.endpoints`"
+def _failed_dials(paths: control_pb2.ShowPathsReply) -> Iterator[Check]:
+    """Paths that fail for a known cause. Silent ones are usual: a friend's LAN address, for example."""
+    dns = "check this machine's name server; else that member corrects its DNS record or `network.endpoints`"
+    causes = {UNKNOWN_NAME: ("DNS", dns), NO_DNS_ANSWER: ("DNS", dns), STALLS: ("connection", STALL_HINT)}
     for member in paths.members:
-        for path in member.paths:
-            if UNKNOWN_NAME in path.reason:
-                yield Check("DNS", "warning", f"{member.member} at {path.endpoint}: {UNKNOWN_NAME}", mend)
+        for path, (cause, (name, mend)) in product(member.paths, causes.items()):
+            if cause in path.reason:
+                yield Check(name, "warning", f"{member.member} at {path.endpoint}: {cause}", mend)
 
 
 def _own_addresses(reach: control_pb2.CheckReachReply) -> str:

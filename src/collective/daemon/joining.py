@@ -55,10 +55,11 @@ from collective.identity.certificates import parse_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.net.data.guests import ask_as_guest, ask_first_as_guest
-from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
+from collective.net.endpoints import DEFAULT_PORT, join_host_port, kind_of_address, parse_host_port
 from collective.net.racing import first_to_succeed
 from collective.wire import admission_pb2, feed_pb2
 
+MOST_ERRORS = 3  # of a code's addresses, in one message
 FORMAT = 1
 MEETING_SECONDS = 30.0
 POLL_SECONDS = 0.2
@@ -83,9 +84,14 @@ class KnownCode:
 async def look_up(keys: InviteKeys, places: Sequence[str], clock: Clock) -> KnownCode:
     """Find a home that knows the code. Raises: what `judge_offer` raises; Unreachable when no home answers."""
     refusals: list[CollectiveError] = []
+    unreached: dict[tuple[str, int], Unreachable] = {}
 
     async def ask(host: str, port: int) -> KnownCode:
-        answer, chain = await ask_as_guest(host, port, question_about(keys))
+        try:
+            answer, chain = await ask_as_guest(host, port, question_about(keys))
+        except Unreachable as error:
+            unreached[host, port] = error.bare()
+            raise
         try:
             return KnownCode(keys, judge_offer(keys, answer, chain, clock.wall()), join_host_port(host, port))
         except CollectiveError as error:
@@ -94,10 +100,16 @@ async def look_up(keys: InviteKeys, places: Sequence[str], clock: Clock) -> Know
 
     try:
         return await first_to_succeed([partial(ask, *port) for port in _ports(places)], dispose=lambda code: None)
-    except CollectiveError:
+    except CollectiveError as error:
         if refusals:  # prefer the error of a home that knows the code
             raise min(refusals, key=lambda error: isinstance(error, NotFound)) from None
-        raise
+        if not isinstance(error, Unreachable):
+            raise
+    # a friend in another house never reaches a LAN address, so the other errors come first
+    ports = [parse_host_port(place, DEFAULT_PORT) for place in places]
+    ports.sort(key=lambda port: kind_of_address(port[0]) == "lan")
+    errors = [unreached[port] for port in dict.fromkeys(ports) if port in unreached][:MOST_ERRORS]
+    raise Unreachable("; ".join(error.message for error in errors), errors[0].hint)
 
 
 def _ports(places: Sequence[str]) -> list[tuple[str, int]]:

@@ -21,6 +21,7 @@ from collective.core.observe import SILENT, Observer
 from collective.daemon.home import Home
 from collective.daemon.own_disks import disk_reader
 from collective.daemon.path_blocks import PathBlocks
+from collective.daemon.saved_addresses import use_saved_addresses
 from collective.identity import Credentials, TrustStore
 from collective.net.calls import PING
 from collective.net.data.connection import DataConnection
@@ -138,6 +139,7 @@ async def open_read_side(
     reader = Reader.open(home.database, own_domain)
     trust = TrustStore(credentials.root, own_domain)
     trust.limit_to(home.trusted_domains())
+    use_saved_addresses(home.path)
     paths = PathTable(clock, rules=home.path_rules(), blocked=PathBlocks(home.path, clock).kinds)
     saved_since, saved = home.peers_saved_since(), home.saved_peers()
     peer_directory = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)

@@ -17,6 +17,7 @@ from collective.net.endpoints import EVERYWHERE, Address, kind_of_address
 POLL_SECONDS = 10.0
 MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
 TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its own, as WireGuard has
+TEMPORARY, DEPRECATED = 0x01, 0x20  # linux/if_addr.h, IFA_F_*
 INTERFACES = Path("/sys/class/net")
 GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400  # links, addresses and routes of both families; linux/rtnetlink.h, RTMGRP_*
 MOST_MESSAGES = 64  # read in one poll; any that are left count as a change at the next
@@ -39,7 +40,15 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
     if host not in EVERYWHERE:
         found = [(kind, address) for kind, address in found if str(address) == host]
     ipv4 = [(kind, address) for kind, address in found if address.version == 4]
-    return [(kind, str(address)) for kind, address in (ipv4 or found)[:MAX_ADDRESSES]]
+    passing = set() if ipv4 else _passing_ipv6_addresses()
+    lasting = [(kind, address) for kind, address in found if address not in passing]
+    return [(kind, str(address)) for kind, address in (ipv4 or lasting or found)[:MAX_ADDRESSES]]
+
+
+def _passing_ipv6_addresses() -> set[Address]:
+    """Temporary ones (RFC 8981), which routers do not let in, and those of a prefix that the provider took back."""
+    rows = [line.split() for line in text_or_empty(Path("/proc/self/net/if_inet6")).splitlines()]
+    return {ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & (TEMPORARY | DEPRECATED)}
 
 
 async def watch_addresses(changed: Callable[[], None]) -> None:

@@ -113,7 +113,7 @@ def kind_of_address(host: str) -> str:
 
 def reached_from_here(host: str, port: int) -> str:
     """HOST:PORT at which programs of this machine reach a server that listens on a host."""
-    return join_host_port({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
+    return join_host_port("127.0.0.1" if host in EVERYWHERE else host, port)  # `::` includes IPv4, and ::1 may be off
 
 
 def parse_endpoint(text: str) -> NetworkEndpoint:

@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 from aiohappyeyeballs import start_connection
 
 from collective.core.tasks import end_all
+from collective.net.host_names import HOST_NAMES
 
 STAGGER_SECONDS = 0.25  # RFC 8305, section 8
-MAX_ADDRESSES = 16  # of one name; its name server may name thousands
 
 Won = TypeVar("Won")
 
@@ -60,8 +60,8 @@ async def first_to_succeed(
 
 async def open_socket(host: str, port: int) -> socket.socket:
     """A TCP connection to whichever address of the host answers first, both families in turn. Raises: OSError."""
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return await start_connection(found[:MAX_ADDRESSES], happy_eyeballs_delay=STAGGER_SECONDS)
+    found = [socket.getaddrinfo(one, port, type=socket.SOCK_STREAM)[0] for one in await HOST_NAMES.addresses(host)]
+    return await start_connection(found, happy_eyeballs_delay=STAGGER_SECONDS)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from collective.core.system_calls import memfd_create
 from collective.identity import Credentials, TrustStore
 from collective.identity.certificates import parse_certificate
 from collective.net.endpoints import join_host_port
+from collective.net.host_names import NoIpv6Route, is_unanswered
 from collective.net.processor import lacks_aes
 
 SO_MAX_PACING_RATE = 47  # Linux; Python has no name for it
@@ -32,6 +33,9 @@ PROBES = 3
 OP_PRIORITIZE_CHACHA = 1 << 21  # of OpenSSL, without a name in Python: a client that has ChaCha20 first gets it
 NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
+NO_DNS_ANSWER = "cannot be looked up: DNS gives no answer"
+STALLS = "accepts the connection, but did not answer in time"
+STALL_HINT = "that machine hangs, or the line loses large packets (the manual: Several paths to another home)"
 
 Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]  # a leaf, and the intermediates that came with it
 
@@ -167,6 +171,16 @@ def peer_place(transport: asyncio.BaseTransport) -> str:
     return join_host_port(str(found[0]).removeprefix("::ffff:"), int(found[1]))
 
 
+def dns_silence(who: str) -> Unreachable:
+    """The error when a name was not looked up in time."""
+    return Unreachable(f"{who} {NO_DNS_ANSWER}", "check that this machine is online, and that its name server works")
+
+
+def stalled_handshake(who: str) -> Unreachable:
+    """The error when TCP connected and TLS did not in time. Its packets are the first large ones."""
+    return Unreachable(f"{who} {STALLS}", STALL_HINT)
+
+
 def handshake_error(error: Exception, who: str) -> CollectiveError:
     """The kind of a failed connection attempt to `who` (address and place, for people)."""
     if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in (NOT_YET_VALID, HAS_EXPIRED):
@@ -182,6 +196,11 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
         return Unreachable(f"nothing listens for {who}", "its coordinator has to run there, at that port")
     if isinstance(error, ConnectionResetError):
         return Unreachable(f"cannot reach {who}: the connection was closed")
+    if isinstance(error, NoIpv6Route):
+        hint = "one of the two needs an address that the other can reach (the manual: Several paths to another home)"
+        return Unreachable(f"{who} has only IPv6 addresses, and this machine has no IPv6 connection", hint)
+    if is_unanswered(error):
+        return dns_silence(who)
     if isinstance(error, socket.gaierror):
         return Unreachable(f"the name of {who} cannot be looked up", "check its spelling, or write an address")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):

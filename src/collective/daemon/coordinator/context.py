@@ -26,6 +26,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE, bucket_of
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import WriterThread
+from collective.daemon.saved_addresses import use_saved_addresses
 from collective.daemon.write_behind import HOME_WRITES
 from collective.health.history import HealthHistory
 from collective.identity import PeerIdentity, TrustStore, load_certificate
@@ -196,6 +197,7 @@ def open_context(
     certificates = Certificates(home.identity, catalog, home_keys.coordinator, trust)
     certificates.renew()
     trust.limit_to(config.federation.trusted_domains)
+    use_saved_addresses(home.path, saves=True)
     paths = PathTable(clock, rules=config.network.path_rules(), blocked=PathBlocks(home.path, clock).kinds)
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)

@@ -7,7 +7,7 @@ import math
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
@@ -18,10 +18,12 @@ from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import ConnectionContext, DataConnection
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES
 from collective.net.data.responses import DataCaller, DataHandler
-from collective.net.endpoints import parse_host_port
+from collective.net.endpoints import join_host_port, numeric_address, parse_host_port
+from collective.net.host_names import HOST_NAMES, is_unanswered
 from collective.net.paths.connector import indirect_kind
-from collective.net.paths.table import PathTable
-from collective.net.tls import client_context, handshake_error, keep_socket_alive
+from collective.net.paths.table import PathTable, host_of
+from collective.net.racing import first_to_succeed
+from collective.net.tls import client_context, dns_silence, handshake_error, keep_socket_alive, stalled_handshake
 
 DIAL_ROUND_TRIPS = 3  # TCP, TLS, hello
 CONNECT_SECONDS = 5.0  # once TCP has connected, the round trips are added: a full buffer makes each take seconds
@@ -53,34 +55,58 @@ class Dialer:
         is_indirect = ways.is_indirect(place)
         is_patient = is_indirect or self.paths.is_last_resort(address)
         seconds = max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds
-        host = place if indirect_kind(place) else parse_host_port(place)[0]
-        side = self._side(address, place, handlers or {})
-        is_elsewhere = is_indirect or host not in THIS_MACHINE
-        connection = DataConnection(side, notices_silence=is_elsewhere, is_proxied=ways.is_local_proxy(place))
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        try:
-            async with asyncio.timeout(seconds):
-                opened = await self.paths.connector.open(address, place)
-            async with asyncio.timeout_at(began + seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
-                keep_socket_alive(opened)
-                await loop.create_connection(
-                    lambda: connection,
-                    sock=opened,
-                    server_hostname=host,
-                    ssl=_context_of(self.credentials, self.credentials.chain_pem),
-                    ssl_handshake_timeout=seconds,
-                    ssl_shutdown_timeout=SHUTDOWN_SECONDS,
-                )
-                await connection.greeted()
-        except BaseException as error:
-            who = f"{address} through other homes" if is_indirect else f"{address} at {place}"
+        who = f"{address} through other homes" if is_indirect else f"{address} at {place}"
+        host, port = (place, 0) if indirect_kind(place) else parse_host_port(place)
+
+        async def connect(target: str) -> DataConnection:
+            side = self._side(address, place, handlers or {})
+            is_elsewhere = is_indirect or host not in THIS_MACHINE
+            connection = DataConnection(side, notices_silence=is_elsewhere, is_proxied=ways.is_local_proxy(place))
+            loop = asyncio.get_running_loop()
+            began = loop.time()
+            try:
+                async with asyncio.timeout(seconds):
+                    opened = await self.paths.connector.open(address, target)
+                if not is_indirect:
+                    ways.stalls[host_of(place)] = stalled_handshake(who)
+                async with asyncio.timeout_at(began + seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
+                    keep_socket_alive(opened)
+                    await loop.create_connection(
+                        lambda: connection,
+                        sock=opened,
+                        server_hostname=host,
+                        ssl=_context_of(self.credentials, self.credentials.chain_pem),
+                        ssl_handshake_timeout=seconds,
+                        ssl_shutdown_timeout=SHUTDOWN_SECONDS,
+                    )
+                    await connection.greeted()
+            except BaseException:
+                give_up(connection)
+                raise
+            return connection
+
+        def give_up(connection: DataConnection) -> None:
             connection.abort(Unreachable(f"{who} was given up"))
-            if isinstance(error, OSError | Unreachable | Refused):  # no answer, or another component
-                ways.failed(place)
-            if isinstance(error, OSError):  # also errors of TLS, and timeouts
-                raise handshake_error(error, who) from error
+
+        try:
+            ways.stalls.pop(host_of(place), None)
+            if indirect_kind(place) or numeric_address(host):
+                connection = await connect(place)
+            else:  # whole handshakes race: over one family TCP may connect, and large packets get lost
+                ways.stalls[host_of(place)] = dns_silence(who)
+                async with asyncio.timeout(seconds):
+                    targets = [join_host_port(one, port) for one in await HOST_NAMES.addresses(host)]
+                ways.stalls.pop(host_of(place), None)
+                connection = await first_to_succeed([partial(connect, target) for target in targets], give_up)
+        except (OSError, Unreachable, Refused) as error:  # OSError: also errors of TLS, and timeouts
+            ways.failed(place)
+            # uvloop ends a handshake that takes too long with ConnectionAbortedError
+            if not isinstance(error, TimeoutError | ConnectionAbortedError) and not is_unanswered(error):
+                ways.stalls.pop(host_of(place), None)
+            if isinstance(error, OSError):
+                raise ways.stall(place) or handshake_error(error, who) from error
             raise
+        ways.stalls.pop(host_of(place), None)
         ways.answered(place, connection.round_trip_seconds)
         return connection
 

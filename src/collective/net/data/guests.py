@@ -26,8 +26,9 @@ from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.acceptor import network_of
 from collective.net.endpoints import join_host_port
+from collective.net.host_names import HOST_NAMES
 from collective.net.racing import first_to_succeed, open_socket
-from collective.net.tls import Chain, handshake_error, peer_chain
+from collective.net.tls import Chain, dns_silence, handshake_error, peer_chain, stalled_handshake
 
 MAX_QUESTION_BYTES = 16 << 10
 MAX_ANSWER_BYTES = 16 << 20
@@ -192,18 +193,26 @@ async def _connect(host: str, port: int) -> _Connection:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    who = _home_at(host, port)
+    on_timeout: Unreachable | None = dns_silence(who)
+
+    async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        nonlocal on_timeout
+        opened = await open_socket(address, port)
+        on_timeout = stalled_handshake(who)
+        return await asyncio.open_connection(sock=opened, ssl=context, server_hostname=host)
+
     try:
         async with asyncio.timeout(CONNECT_SECONDS):
-            reader, writer = await asyncio.open_connection(
-                sock=await open_socket(host, port), ssl=context, server_hostname=host
-            )
+            attempts, on_timeout = [partial(connect, one) for one in await HOST_NAMES.addresses(host)], None
+            reader, writer = await first_to_succeed(attempts, lambda late: late[1].transport.abort())
     except OSError as error:
-        raise handshake_error(error, _home_at(host, port)) from error
+        raise on_timeout if on_timeout and isinstance(error, TimeoutError) else handshake_error(error, who) from error
     with contextlib.suppress(Refused):
         if chain := peer_chain(writer.get_extra_info("ssl_object")):
             return _Connection((host, port), reader, writer, chain)
     writer.transport.abort()
-    raise Corrupt(f"{_home_at(host, port)} shows no certificate that can be read")
+    raise Corrupt(f"{who} shows no certificate that can be read")
 
 
 def _home_at(host: str, port: int) -> str:

@@ -12,6 +12,7 @@ from random import Random
 
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.clock import Clock
+from collective.core.errors import Unreachable
 from collective.net.endpoints import kind_of_address
 from collective.net.paths.choice import Path, PathChoice, PathRules, PathView
 from collective.net.paths.connector import LOCAL_PROXY, Connector, indirect_kind
@@ -93,6 +94,8 @@ class PeerPaths:
     _table: PathTable
     peer: FederatedAddress
     choice: PathChoice
+    stalls: dict[str, Unreachable] = field(default_factory=dict)
+    """By host: the error for a caller that gives up on its dial now, where more is known than that it is silent."""
 
     def order(self, places: Sequence[str]) -> list[str]:
         """The places to dial, the best first; none of a kind that is out of use."""
@@ -109,6 +112,10 @@ class PeerPaths:
         self.choice.failed(place, self._now())
         if was_used:
             self._table.lost(self.peer.domain)
+
+    def stall(self, *places: str) -> Unreachable | None:
+        """The first of `stalls` for these places."""
+        return next((self.stalls[host].bare() for host in map(host_of, places) if host in self.stalls), None)
 
     def faltered(self, place: str) -> bool:
         """The place was silent for a moment; True when that happens too often, and counts as a failure."""

@@ -180,7 +180,8 @@ class PeerCalls:
             if connection is None:
                 helped = {end.grpc for end in self.peer_directory.endpoints(domain) if is_indirect(end)}
                 direct = [place for place in self._grpc_places(domain) if place not in helped]
-                raise no_answer(FederatedAddress("coord", domain), direct)
+                peer = FederatedAddress("coord", domain)
+                raise self.paths.to(peer).stall(*direct) or no_answer(peer, direct)
         return connection
 
     async def _opened_within(self, domain: str, turn: int, seconds: float) -> DataConnection | None:

@@ -149,6 +149,8 @@ class PathReportService:
                 await self.coordinators.call_at(domain, [grpc], PING, control_pb2.PingRequest(), MEASURE_SECONDS)
 
         reason = await _why_not(connect(), MEASURE_SECONDS)
+        if reason and (stall := self.coordinators.paths.to(FederatedAddress("coord", domain)).stall(place)):
+            return stall.message.split(" ", 3)[-1]  # after "PEER at PLACE"
         return reason.removeprefix(f"coord@{domain} at {grpc} ").partition(": failed to connect")[0]
 
 
