@@ -100,3 +100,17 @@ async def test_rounds_look_now_and_then_without_a_change() -> None:
     rounds.cancel()
     with pytest.raises(asyncio.CancelledError):
         await rounds
+
+
+async def test_the_rest_ends_when_somebody_is_in_a_hurry() -> None:
+    counted, hurry, looks = Counted(), asyncio.Event(), asyncio.Queue[None]()
+    rounds = asyncio.create_task(
+        counted.notifier.rounds(lambda: looks.put(None), idle_seconds=3600, rest_seconds=3600, hurry=hurry)
+    )
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        await looks.get()
+        counted.change()
+        asyncio.get_running_loop().call_soon(hurry.set)
+        await looks.get()
+    assert not rounds.done()
+    rounds.cancel()

@@ -13,8 +13,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from collective.core.full_seconds import up_to
+from collective.core.tasks import is_set_within
 
 LONGEST_IDLE_SECONDS = 4.0  # the longest delay of work that no change triggers: a retry, a returning member
+HURRIED_SECONDS = 0.01
 SHARED_SECONDS = 0.02  # an idle home's timers expire together; the woken tasks share one read of the counter
 
 
@@ -59,12 +61,19 @@ class ChangeNotifier:
             self._shared_until = now + SHARED_SECONDS
         return self._last_read[1]
 
-    async def rounds(self, look: Callable[[], Awaitable[None]], *, idle_seconds: float, rest_seconds: float) -> None:
+    async def rounds(
+        self,
+        look: Callable[[], Awaitable[None]],
+        *,
+        idle_seconds: float,
+        rest_seconds: float,
+        hurry: asyncio.Event | None = None,
+    ) -> None:
         """Call `look` in a loop: again as soon as the catalogue has changed since the last call began, else after
         `idle_seconds`.
 
-        While nothing changes that delay doubles, up to `LONGEST_IDLE_SECONDS`. Calls are at least `rest_seconds` apart.
-        Ends by cancellation, or with what `look` raises.
+        While nothing changes that delay doubles, up to `LONGEST_IDLE_SECONDS`. Calls are at least `rest_seconds` apart,
+        or `HURRIED_SECONDS` while `hurry` is set. Ends by cancellation, or with what `look` raises.
         """
         idle, loop = idle_seconds, asyncio.get_running_loop()
         while True:
@@ -72,6 +81,8 @@ class ChangeNotifier:
             await look()
             rested_at = loop.time() + rest_seconds
             moved = await self.wait_past(before, up_to(max(idle, rest_seconds))) > before
+            if hurry is not None and await is_set_within(hurry, rested_at - loop.time()):
+                rested_at += HURRIED_SECONDS - rest_seconds
             if (rest := rested_at - loop.time()) > 0:
                 await asyncio.sleep(rest)
             idle = idle_seconds if moved else max(idle_seconds, min(idle * 2, LONGEST_IDLE_SECONDS))

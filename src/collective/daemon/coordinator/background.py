@@ -36,14 +36,15 @@ async def at_changes(
     work: Round,
     rest_seconds: float = REST_SECONDS,
     idle_seconds: float = IDLE_SECONDS,
+    hurry: Event | None = None,
 ) -> None:
-    """A round whenever the catalogue changed, and now and then. Ends by cancellation."""
+    """A round whenever the catalogue changed, and now and then; `hurry` shortens the rest. Ends by cancellation."""
 
     async def look() -> None:
         with guarded(catalog.observer, what):
             await work(catalog.clock.monotonic())
 
-    await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=rest_seconds)
+    await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=rest_seconds, hurry=hurry)
 
 
 async def periodically(catalog: Catalog, what: str, work: Round, seconds: float, due: Event | None = None) -> None:

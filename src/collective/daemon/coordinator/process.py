@@ -200,7 +200,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
         yield at_changes(catalog, "page backup", bucket_pages.tick, 8.0)  # each upload costs money
     yield parts.writing.run()
     yield storage.deletion.run()
-    yield at_changes(catalog, "copies", storage.copies.tick)
+    yield at_changes(catalog, "copies", storage.copies.tick, hurry=context.copy_waiters)
     yield storage.copies.pacer.run()
     yield at_changes(catalog, "loss detection", storage.chunk_repair.losses.tick)
     yield at_changes(catalog, "chunk repair", storage.chunk_repair.tick)
