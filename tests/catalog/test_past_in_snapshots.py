@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from support.catalogs import TestFederation, a_layout, commit_path, operation_id, put
+from support.catalogs import TestFederation, a_layout, commit_path, operation_id, plan_path, put
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.queries.past_tree import UNKNOWN_NAMES, PastTree
+from collective.catalog.requests.removed import UNKNOWN_LINKS
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.snapshots.truncate import drop_entries
 from collective.transfer.api.listing import list_tree
@@ -42,6 +43,20 @@ def listed_from_snapshot(alice: Catalog, at_ns: int) -> tuple[dict[bytes, int], 
     replies = list(list_tree(alice.reader, PastTree(alice.reader, at_ns), b"/m", None, recursive=True))
     sizes = {file.path: file.size_bytes for reply in replies for file in reply.files}
     return sizes, "".join(note for reply in replies for note in reply.notes)
+
+
+def test_a_restored_folder_says_that_hard_links_may_be_missing(federation: TestFederation, alice: Catalog) -> None:
+    def notes(path: bytes) -> list[str]:
+        with alice.database.change():
+            plan = plan_path(alice.writer, operation_id(), control_pb2.RestoreRemoved(path=path), "")
+        return list(plan.report.notes) if plan.report else []
+
+    put(alice, b"/m/folder/file", b"old")
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/m/folder", recursive=True), "")
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/m/a"), "")
+    assert notes(b"/m/folder") == []
+    listed_from_snapshot(alice, pause(federation))
+    assert (notes(b"/m/folder"), notes(b"/m/a")) == ([UNKNOWN_LINKS], [])
 
 
 def remove_with_time(alice: Catalog, name: bytes, time_ns: int) -> None:

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from integration.test_snapshots import DROP_SECONDS, fold_often, told
+from integration.test_snapshots import DROP_SECONDS, DROPS_AT_ONCE, fold_often, told
 from support.calendar import days_later
 from support.homes import Federation, Home, wait_for
 
@@ -49,7 +49,7 @@ def test_a_member_away_for_a_year(federation: Federation, tmp_path: Path) -> Non
     federation.connected()
     lent = "/lent"
     for path in ("/shared", lent):
-        alice.ok("datastore", "create", path)
+        alice.ok("datastore", "create", path, *DROPS_AT_ONCE)
     assert "carol.media.collective" not in alice.ok("datastore", "show", lent, "--json").json["hosts"]
     for path, until in (("/shared", ()), (lent, ("--until", "30d"))):
         alice.ok("datastore", "grant", path, "read", "carol@media.collective", *until)

@@ -16,6 +16,7 @@ from collective.catalog import Reader
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
 # At worst: a comparison of heads with each peer, the next look at what gossip knows, an idle round of the snapshots.
 DROP_SECONDS = 200
+DROPS_AT_ONCE = ("--keep", "0s")  # else entries stay until the next snapshot
 
 
 def fold_often(home: Home) -> None:
@@ -46,7 +47,7 @@ def test_a_new_member_starts_from_a_snapshot(federation: Federation, tmp_path: P
     bob = federation.join("bob")
     bob.start()
     federation.connected()
-    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "create", "/media", *DROPS_AT_ONCE)
     alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
     alice.ok("mkdir", "/media/many")
     for number in range(14):  # one after the other: what is put at once may share an entry
@@ -72,7 +73,7 @@ def test_a_friend_can_join_after_the_only_snapshot_was_lost(federation: Federati
     alice = federation.found("alice")
     fold_often(alice)
     alice.start()
-    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "create", "/media", *DROPS_AT_ONCE)
     alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
     for number in range(10):
         alice.ok("mkdir", f"/media/{number}")
@@ -90,7 +91,7 @@ def folded_before_a_friend_joined(federation: Federation, tmp_path: Path, storag
     alice = federation.found("alice")
     fold_often(alice)
     alice.start()
-    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "create", "/media", "--replicas", "1", *DROPS_AT_ONCE)
     alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
     (tmp_path / "film").write_bytes(b"a film" * 10_000)
     alice.ok("put", tmp_path / "film", "/media/film")
@@ -136,7 +137,7 @@ def test_the_lost_snapshot_of_an_absent_owner_holds_up_no_recovery(federation: F
     for home in (bob, alice):
         home.start()
     federation.connected()
-    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "create", "/media", *DROPS_AT_ONCE)
     for number in range(10):
         alice.ok("mkdir", f"/media/{number}")
     wait_for(lambda: told(bob, "snapshot.dropped"), "bob to drop entries", DROP_SECONDS)
@@ -170,7 +171,7 @@ def test_hosts_look_after_the_copies_of_a_removed_member(federation: Federation,
     for home in (carol, alice, bob):
         home.start()
     federation.connected()
-    alice.ok("datastore", "create", "/media", "--replicas", "3")
+    alice.ok("datastore", "create", "/media", "--replicas", "3", *DROPS_AT_ONCE)
     alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
     (tmp_path / "film").write_bytes(b"a film" * 10_000)
     alice.ok("put", tmp_path / "film", "/media/film")

@@ -103,7 +103,7 @@ class Home(SnapshotTaker):
 class Story:
     """Each step takes the name of a random member."""
 
-    def __init__(self, federation: TestFederation, random: Random) -> None:
+    def __init__(self, federation: TestFederation, random: Random, keep_seconds: int = 0) -> None:
         self.federation = federation
         self.random = random
         self.now = 0.0
@@ -115,7 +115,8 @@ class Story:
         self.has_space = True  # the host
         self.keys: dict[bytes, bytes] = {}  # all that the DataStore ever had, by name
         self.files: set[bytes] = set()  # the contents that must survive
-        self.store = datastores.create_datastore(self.alice.writer, b"/media", 0, 1, {}).feed_id
+        settings = control_pb2.CreateDataStoreRequest(path=b"/media", replicas=1, limits={"keep_seconds": keep_seconds})
+        self.store = datastores.configure_datastore(self.alice.writer, settings).feed_id
         federation.sync()
 
     @property
@@ -259,7 +260,7 @@ class Story:
 
 async def test_a_story_ends_well(room: Path, seed: int) -> None:
     with seeded(seed), closing(TestFederation(room)) as federation:
-        story = Story(federation, Random(seed))
+        story = Story(federation, Random(seed), keep_seconds=seed % 2 * 86_400)  # then entries go one snapshot later
         await story.run()
         await story.settle()
         story.check()

@@ -41,8 +41,9 @@ class Homes(SnapshotTaker):
         self.alice.writer.choose_hosts = lambda feed, replicas, others: [BOB]
         super().__init__(self.bob, Mock(), Mock(), Mock(), Mock(), Mock(), folder)
 
-    def create(self, path: bytes) -> bytes:
-        store = datastores.create_datastore(self.alice.writer, path, 0, 1, {})
+    def create(self, path: bytes, keep_seconds: int = 0) -> bytes:
+        settings = control_pb2.CreateDataStoreRequest(path=path, replicas=1, limits={"keep_seconds": keep_seconds})
+        store = datastores.configure_datastore(self.alice.writer, settings)
         self.federation.sync()
         put(self.alice, path + b"/file")
         return store.feed_id
@@ -88,6 +89,22 @@ async def test_a_host_gets_read_after_its_snapshot_was_released(homes: Homes) ->
     await homes.tick(0)
     homes.federation.sync()
     assert tree_of(homes.bob) == tree_of(homes.alice)
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+async def test_a_reader_keeps_entries_for_the_trash(homes: Homes, is_followed: bool) -> None:
+    """Until the next snapshot, or for as long as removed files."""
+    store, now = homes.create(b"/media", keep_seconds=3600), homes.federation.clock.wall()
+    homes.grant(b"/media")
+    base = homes.snapshot(store, BOB, ALICE)
+    homes.federation.sync()
+    await homes.tick(now + 3599)
+    assert homes.bob.reader.feed(store).dropped_seq == 0
+    if is_followed:
+        homes.snapshot(store, BOB, ALICE)
+        homes.federation.sync()
+    await homes.tick(now if is_followed else now + 3601)
+    assert homes.bob.reader.feed(store).dropped_seq == base
 
 
 async def test_a_host_that_lost_read_does_not_ask_for_the_tree(homes: Homes) -> None:

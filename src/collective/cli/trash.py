@@ -108,6 +108,7 @@ def _restore_in_place(home: HomeFolder, address: str) -> None:
 def _restore(home: HomeFolder, shown: str, path: bytes, owner: str, destination: bytes = b"") -> None:
     change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=destination)
     reply = commit(home, is_large=True, restore_removed=change)
+    note(*reply.report.notes)
     count = f" ({reply.changes} files and folders)" if reply.changes > 1 else ""
     say(f"Restored {shown}{count}")
 

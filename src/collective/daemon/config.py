@@ -295,8 +295,8 @@ class CoordinatorSection(Section):
     )
     snapshot_entries: Annotated[Count, Field(ge=10)] = Field(
         default=10_000,
-        description="After how many changes a DataStore's history is summed up in a snapshot, from which new members"
-        " start.",
+        description="After how many entries, each of up to 1,024 changes, a DataStore's history is summed up in a"
+        " snapshot, from which new members start.",
     )
 
 

@@ -35,6 +35,7 @@ from collective.catalog.requests.second_names import (
     bring_names_alone,
     bring_second_names,
     find_kept,
+    may_lack_links,
     removed_links,
 )
 from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
@@ -44,6 +45,9 @@ from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
 MAX_LISTED = 10_000
+UNKNOWN_LINKS = (
+    "if the folder had hard links, as rsnapshot's have, some are missing: this home has only a snapshot for that time"
+)
 
 # What can be brought back of an inode that is gone, without contents that were given up; ?1: its tree, ?2: its feed.
 # CROSS JOIN keeps SQLite from reading all history first.
@@ -212,6 +216,8 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         place = to_names if top[0].is_directory else plan.file_place(request.destination, to_names, names[-1])
         yield from restore.bring_tree(top, place)
         if len(plan.changes) > planned:
+            if top[0].is_directory and may_lack_links(plan, first.change):
+                plan.report = control_pb2.RestoreReport(notes=[UNKNOWN_LINKS])
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
             yield from bring_second_names(plan, span, restore.brought, since_ns=since_ns, elsewhere=elsewhere)
             if committed_mode(writer, plan.store, start) is not None:  # it may have lost hard links afterwards

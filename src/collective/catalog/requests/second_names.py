@@ -30,6 +30,12 @@ Kept = tuple[Node, feed_pb2.Content | None]
 """An inode and its content; None: it still stands, and is linked unless it is a folder."""
 
 
+def may_lack_links(plan: Planner, change: int) -> bool:
+    """Whether entries were dropped that removals from this change on would be searched in."""
+    feed = plan.writer.reader.feed(plan.store.feed_id)
+    return feed is not None and feed.dropped_seq > max(0, change // CHANGES_PER_SEQ - ENTRIES_BEFORE)
+
+
 def removed_links(plan: Planner, changes: tuple[int, int]) -> Iterator[list[tuple[feed_pb2.Unlink, int]]]:
     """The names that were removed between two changes and were not a file's last, each with its change; by entry."""
     first, last = (change // CHANGES_PER_SEQ for change in changes)

@@ -95,7 +95,8 @@ def is_readable(writer: FeedWriter, offer: OfferedSnapshot, now: float) -> bool:
 def droppable(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
     """Snapshots whose older entries may go here: both versions held at the copy target, every follower past the base.
 
-    The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`).
+    The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`). Only entries
+    record renames and removed hard links, so a reader keeps those of a feed's last snapshot as long as removed files.
     """
     reader, found = writer.reader, dict[bytes, OfferedSnapshot]()
     query = "SELECT DISTINCT f.feed_id FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE s.base_seq > f.dropped_seq"
@@ -103,7 +104,12 @@ def droppable(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
         feed = reader.feed(store.feed_id)
         if feed is None or feed.forked or writer.is_unverified(store.feed_id):
             continue
-        for snapshot in kept_snapshots(reader, store.feed_id, feed.dropped_seq + 1):
+        snapshots = kept_snapshots(reader, store.feed_id, feed.dropped_seq + 1)
+        if feed.opened_seq and snapshots and (last := snapshots[-1].entry):
+            made_at = parse_entry(last).header.wall_milliseconds / 1000
+            if store.limits.keep_seconds and now < made_at + store.limits.keep_seconds:
+                snapshots.pop()
+        for snapshot in snapshots:
             offer = _offer(parse_entry(snapshot.entry), snapshot.owner, snapshot.base_seq) if snapshot.entry else None
             if offer is None or (feed.opened_seq and not is_readable(writer, offer, now)):
                 continue  # a former reader could not rebuild its tree in a rollback
