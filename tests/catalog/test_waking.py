@@ -668,9 +668,24 @@ def test_returned_entries_that_wait_delay_no_other_feed(three: TestFederation, m
     assert alice.reader.tree.find(b"/photos/one")
 
 
-def test_a_damaged_list_of_contacts_is_made_anew(three: TestFederation) -> None:
+DAMAGED_LISTS = [b"b\xffb\n", bytes(40), bytes(8) + b"\nbob.media.collective\n", b"bob.media.coll", b"bob.media\n"]
+
+
+@pytest.mark.parametrize("content", DAMAGED_LISTS)
+def test_with_a_damaged_list_of_contacts_everybody_is_waited_for(three: TestFederation, content: bytes) -> None:
+    """The lost part may have named dave."""
+    admit(three, "dave")
+    old = three.saved_database("alice")
+    put(three.catalogs["alice"], b"/media/told")
+    (three.folder("alice") / "heads" / "contacts").write_bytes(content)
+    alice = three.restart("alice", old)
+    assert rollback_check.awaited(alice.writer) == [domain("bob"), domain("carol"), domain("dave")]
+
+
+@pytest.mark.parametrize("content", DAMAGED_LISTS)
+def test_a_damaged_list_of_contacts_is_made_anew(three: TestFederation, content: bytes) -> None:
     contacts = three.folder("alice") / "heads" / "contacts"
-    contacts.write_bytes(b"b\xffb\n")
+    contacts.write_bytes(content)
     three.restart("alice")
     three.exchange("alice", "bob", "carol")
     assert contacts.read_text().split() == [domain(name) for name in ("alice", "bob", "carol")]

@@ -97,9 +97,9 @@ def test_heads_that_a_storage_disk_fails_to_give_are_taken_from_the_home(tmp_pat
     feed_id, head = bytes(32), feed_pb2.Position(seq=3)
     keeper = FolderHeadKeeper([tmp_path / "home", tmp_path / "disk"])
     keeper.keep(feed_id, head)
-    keeper.keep_contacts(["bob"])
+    keeper.keep_contacts(["bob.media.collective"])
     for folder in ("disk", "home"):
-        assert (keeper.newest(feed_id), keeper.contacts()) == (head, {"bob"})
+        assert (keeper.newest(feed_id), keeper.contacts()) == (head, {"bob.media.collective"})
         shutil.rmtree(tmp_path / folder)
         (tmp_path / folder).write_text("nothing can be read below a file")
         if folder == "disk":

@@ -4,7 +4,7 @@ A file named `recovered` among them says that the whole home is an old copy, and
 (`is_copy`). At the next start all feeds of this home are unverified then.
 
 A file named `contacts` lists the members that this home was ever in contact with, one domain a line. All others cannot
-have received anything from it, whatever its database lacks.
+have received anything from it, whatever its database lacks. A damaged list may have lost names, so none of it counts.
 
 The file `place` notes the inode number and the time of change (ctime) of the file `here` beside it. Programs that copy
 files cannot set either. Both must differ: `chown` alone changes the time, a network file system may change the number.
@@ -15,14 +15,17 @@ that is up to date (`is_moved`).
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from collective.core.address import member_domain, member_identity
 from collective.core.disk_errors import disk_error
+from collective.core.errors import Refused
 from collective.core.file_lookup import exists, list_folder
 from collective.core.whole_files import replace_file
 from collective.wire import feed_pb2
@@ -64,14 +67,19 @@ class FolderHeadKeeper:
             what = "the list of contacts" if name == CONTACTS_NAME else "the head of a feed"
             raise disk_error(last, f"{what} cannot be kept in {self._own}")
 
-    def _read(self, name: str, what: str) -> Iterator[bytes]:
-        """The file in each folder that has it. A storage disk that fails counts as one that is not mounted."""
+    def _read(self, name: str, what: str) -> tuple[list[bytes], OSError | None]:
+        """The file in each folder that has it, and the error if the home's own has a bad sector. A storage disk that
+        fails counts as one that is not mounted."""
+        contents, bad_sector = [], None
         for folder in self._folders:
             try:
-                yield (folder / name).read_bytes()
+                contents.append((folder / name).read_bytes())
             except OSError as error:
-                if folder == self._own and not isinstance(error, FileNotFoundError):
+                if folder == self._own and error.errno == errno.EIO:
+                    bad_sector = error
+                elif folder == self._own and not isinstance(error, FileNotFoundError):
                     raise disk_error(error, f"{what} cannot be read in {folder}") from error
+        return contents, bad_sector
 
     def _remove(self, name: str) -> None:
         for folder in self._folders:
@@ -80,11 +88,14 @@ class FolderHeadKeeper:
                 (folder / name).unlink()
 
     def newest(self, feed_id: bytes) -> feed_pb2.Position | None:
-        """The highest head kept, by epoch and seq."""
+        """The highest head kept, by epoch and seq. Raises: Misconfigured (no copy can be read)."""
         found: list[feed_pb2.Position] = []
-        for content in self._read(feed_id.hex(), "the head of a feed"):
+        contents, bad_sector = self._read(feed_id.hex(), "the head of a feed")
+        for content in contents:
             with contextlib.suppress(DecodeError):  # torn: the other folders know
                 found.append(feed_pb2.Position.FromString(content))
+        if bad_sector and not found:
+            raise disk_error(bad_sector, f"{self._own / feed_id.hex()} cannot be read") from bad_sector
         return max(found, key=lambda position: (position.epoch_number, position.seq), default=None)
 
     def feeds(self) -> set[bytes]:
@@ -118,9 +129,16 @@ class FolderHeadKeeper:
     def contacts(self) -> set[str] | None:
         """The domains of the members that this home was ever in contact with; None when there is no intact list.
 
-        Raises: Misconfigured (it cannot be read).
+        A list with a bad sector is deleted: if it could be read again later, it would lack the contacts made meanwhile.
+        Raises: Misconfigured (it can be neither read nor deleted).
         """
-        lists = [one for one in self._read(CONTACTS_NAME, "the list of contacts") if one.isascii()]
+        contents, bad_sector = self._read(CONTACTS_NAME, "the list of contacts")
+        if bad_sector:
+            try:
+                (self._own / CONTACTS_NAME).unlink(missing_ok=True)
+            except OSError as error:
+                raise disk_error(bad_sector, f"{self._own / CONTACTS_NAME} cannot be read") from error
+        lists = list(filter(_is_intact_list, contents))
         return set(b" ".join(lists).decode("ascii").split()) if lists else None
 
     def forget_contacts(self) -> None:
@@ -130,6 +148,14 @@ class FolderHeadKeeper:
     def keep_contacts(self, domains: Iterable[str]) -> None:
         """Replace that list; synced when it returns. Raises: Full, Misconfigured when not one folder takes it."""
         self._write_somewhere(CONTACTS_NAME, "".join(f"{domain}\n" for domain in sorted(domains)).encode("ascii"))
+
+
+def _is_intact_list(content: bytes) -> bool:
+    """Whether each line is whole, and is a member's domain in canonical form."""
+    *lines, rest = content.decode("ascii", "replace").split("\n")
+    with contextlib.suppress(Refused):
+        return not rest and all(member_domain(member_identity(line)) == line for line in lines)
+    return False
 
 
 def _write(folder: Path, name: str, content: bytes) -> None:
