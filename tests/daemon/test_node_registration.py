@@ -11,7 +11,7 @@ import pytest
 from support.clocks import ManualClock
 
 from collective.core.address import parse_address
-from collective.core.errors import Refused
+from collective.core.errors import Refused, Unreachable
 from collective.core.observe import Observer
 from collective.daemon import node_registration
 from collective.daemon.node_registration import PATIENCE_SECONDS, Registration, fixed_places
@@ -73,3 +73,9 @@ async def test_a_node_that_only_its_own_machine_reaches_says_so(
     await run_for_a_while(registration(ManualClock(), events), "127.0.0.1", place)
     assert ("node.not_reachable", "start it with --lane 0.0.0.0:8003") in events or not is_hidden
     assert len(events) == 1 + is_hidden
+
+
+async def test_a_node_that_knows_no_address_of_its_coordinator_names_the_option() -> None:
+    with pytest.raises(Unreachable, match="no address") as caught:
+        await registration(ManualClock(), Events())._registered([], control_pb2.RegisterNodeRequest(), "0.0.0.0", 8003)
+    assert "--coordinator HOST:PORT" in caught.value.hint

@@ -139,7 +139,8 @@ class Registration:
         places = map(parse_host_port, known)
         data_ports = [join_host_port(host, port + 1) for host, port in places]  # earlier releases answer there alone
         if not known:
-            raise Unreachable(f"no address of {self._coordinator} is known")
+            hint = "start the node with --coordinator HOST:PORT, or set node.coordinator_endpoint in node.json"
+            raise Unreachable(f"no address of {self._coordinator} is known", hint)
         connection: DataConnection | None = None
         try:
             won = await first_to_succeed([partial(connect, place) for place in (*known, *data_ports)], dispose=let_go)
