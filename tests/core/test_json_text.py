@@ -86,3 +86,10 @@ def test_anything_is_read_or_refused(raw: bytes) -> None:
     except Misconfigured:
         return
     assert json.loads(raw.decode(json.detect_encoding(raw))) == value
+
+
+@pytest.mark.parametrize("raw", [bytes(3), bytes(301), b'{"node": ' + bytes(64)])
+def test_a_zeroed_file_is_called_damaged(raw: bytes) -> None:
+    with pytest.raises(Misconfigured, match="damaged") as caught:
+        parse_json_text(raw)
+    assert "backup" in caught.value.hint

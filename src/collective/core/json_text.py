@@ -44,6 +44,9 @@ class JsonText:
 
 def parse_json_text(raw: bytes) -> JsonText:
     """The one value in `raw`: UTF-8, or UTF-16 and UTF-32 as its first bytes show. Raises: Misconfigured."""
+    if bytes(8) in raw or set(raw) == {0}:  # UTF-32 has at most six in a row
+        hint = "restore it from a backup; or delete it, and give its settings again"
+        raise Misconfigured("it is damaged, and holds NUL bytes", hint)
     try:
         text = raw.decode(json.detect_encoding(raw))
     except UnicodeDecodeError as error:
