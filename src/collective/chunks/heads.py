@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from collective.core.disk_errors import disk_error
+from collective.core.disk_errors import disk_error, failed_file
 from collective.core.whole_files import replacing_file
 
 _FEED_NAME = re.compile("[0-9a-f]{64}")
@@ -49,4 +49,4 @@ class FeedHeads:
                     self._read = ctime, {bytes.fromhex(path.name): path.read_bytes() for path in paths}
                 return dict(self._read[1])
         except OSError as error:
-            raise disk_error(error, f"the feed heads in {self._folder} cannot be read") from error
+            raise disk_error(error, f"the feed heads in {failed_file(error) or self._folder} cannot be read") from error

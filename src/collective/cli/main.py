@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import re
@@ -16,7 +17,7 @@ import click
 from collective import __version__
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
-from collective.core.disk_errors import THREADS_HINT
+from collective.core.disk_errors import THREADS_HINT, disk_error, failed_file
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, Refused, codes_of
 from collective.core.pasted import option_words
 
@@ -128,8 +129,9 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
         error.hint = _hint_for_foreign_files(error.__cause__) or error.hint
         return error
     if isinstance(error, OSError):  # a file that a person named, or where the output goes
-        where = f": {error.filename}" if error.filename else ""
-        return Refused(f"{error.strerror or error}{where}", _hint_for_foreign_files(error))
+        where = f": {path}" if (path := failed_file(error)) else ""
+        hint = disk_error(error, "").hint if path and error.errno in (errno.EIO, errno.EROFS) else ""
+        return Refused(f"{error.strerror or error}{where}", hint or _hint_for_foreign_files(error))
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
         return Misconfigured("this machine allows no more threads", THREADS_HINT)
     if isinstance(error, UnicodeError):

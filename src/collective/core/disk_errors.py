@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import traceback
+from pathlib import Path
 
 from collective.core.errors import CollectiveError, Full, Misconfigured
 
@@ -65,6 +67,13 @@ def disk_error(error: OSError, what: str) -> CollectiveError:
     if error.errno == errno.EEXIST and error.filename:
         hint = f"move {os.fsdecode(error.filename2 or error.filename)} away, or {hint}"
     return kind(f"{cause}: {what}", hint).local()
+
+
+def failed_file(error: OSError) -> object:
+    """The file of an error, None if unknown. read(2) and write(2) name none, but the method of `Path` that called them
+    is in the traceback."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
+    return error.filename or next((caller for caller in callers if isinstance(caller, Path)), None)
 
 
 def is_shortage(error: BaseException | None) -> bool:

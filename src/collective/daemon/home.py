@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import shutil
@@ -326,10 +327,10 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ gossip.state
 
     def saved_gossip(self) -> bytes:
-        """What an earlier run's gossip kept, b"" when there is nothing."""
+        """What an earlier run's gossip kept, b"" when there is nothing that can be read."""
         try:
             return (self.path / "gossip.state").read_bytes()
-        except FileNotFoundError:
+        except OSError:
             return b""
 
     def save_gossip(self, state: bytes) -> None:
@@ -340,7 +341,7 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ peers.json
 
     def saved_peers(self) -> dict[str, list[feed_pb2.Endpoint]]:
-        """Endpoints learned earlier. Raises: Misconfigured when the file is broken."""
+        """Endpoints learned earlier; none if the file has a bad sector. Raises: Misconfigured when it is broken."""
         try:
             # earlier releases do not sync it, so a power failure may have left nothing, or zeros
             document = json.loads((self.path / "peers.json").read_text().strip("\0") or "{}")
@@ -348,7 +349,9 @@ class Home(HomeFolder):
                 domain: [ParseDict(endpoint, feed_pb2.Endpoint(), ignore_unknown_fields=True) for endpoint in endpoints]
                 for domain, endpoints in document.items()
             }
-        except FileNotFoundError:
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EIO):
+                raise
             return {}
         except (ValueError, AttributeError, TypeError, ParseError) as error:
             raise Misconfigured(
@@ -368,7 +371,8 @@ class Home(HomeFolder):
             if stamp in (seen, None):
                 return None
             try:
-                saved = self.saved_peers()
+                if not (saved := self.saved_peers()):  # perhaps a read that failed
+                    return None
             except OSError:
                 return None
             except Misconfigured:

@@ -36,6 +36,7 @@ from collective.daemon.own_disks import (
     note_limits,
     note_owner,
     noted_disk,
+    refuse_damaged_marker,
     refuse_other_owner,
 )
 from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
@@ -266,6 +267,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
             expected_marker=expected,
         )
     except OtherDisk as error:
+        await asyncio.to_thread(refuse_damaged_marker, remembered, folder)
         before = noted_disk(home, settings.name)
         moved = before and Path(before) != folder.absolute()
         if moved and await asyncio.to_thread(is_served, Path(before)):

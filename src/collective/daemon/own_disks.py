@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 from functools import partial
 from pathlib import Path
@@ -48,6 +49,14 @@ def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
             "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
             f"or that one is gone for good: rm {shlex.quote(str(folder / OWNER))}",
         )
+
+
+def refuse_damaged_marker(note: Path, folder: Path) -> None:
+    """For markers that differ. Blocks. Raises: Misconfigured if one is damaged, which is no sign of another disk."""
+    for paths in ([folder / MARKER, note], [note]):
+        if os.path.exists(paths[0]) and not re.fullmatch("[0-9a-f]{32}", text_or_empty(paths[0]).strip()):
+            hint = f"check that this node's disk is mounted at {folder}, then: rm {shlex.join(map(str, paths))}"
+            raise Misconfigured(f"{paths[0]} is damaged", hint)
 
 
 def misplaced_disk_hint(folder: Path, marker: str, ca_key_hash: bytes) -> str:

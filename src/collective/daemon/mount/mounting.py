@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import signal
@@ -12,6 +13,7 @@ from itertools import takewhile
 from pathlib import Path
 from shlex import quote
 
+from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.processes import continue_line, ends_within, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
@@ -34,13 +36,21 @@ def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iter
     home.check()
     if find_mount(settings.mountpoint) is not None:
         _check_continued(_processes_of(home, settings.mountpoint)[-1:], settings.mountpoint)
+    try:
+        open_log_file(log_path := home.path / "mount.log").close()
+    except OSError as cause:
+        if cause.errno != errno.EROFS:
+            raise
+        if not settings.read_only:
+            failure = disk_error(cause, f"a mount cannot keep its journal in {home.path}")
+            raise Misconfigured(failure.message, f"{failure.hint}; until then add --read-only") from cause
+        log_path = Path(os.devnull)
     reading, writing = os.pipe()
     arguments = [
         *(*PROGRAM, "--home", str(home.path), "mount", str(settings.mountpoint)),
         *("--foreground", "--ready-descriptor", str(writing)),
         *options,
     ]
-    log_path = home.path / "mount.log"
     with open_log_file(log_path) as log:
         written_before = log.tell()
         process = subprocess.Popen(

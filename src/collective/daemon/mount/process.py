@@ -116,7 +116,8 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
         raise
     finally:
         HOME_WRITES.flush()
-        record.unlink(missing_ok=True)
+        with suppress(OSError):  # a read-only disk
+            record.unlink(missing_ok=True)
 
 
 async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Observer, stack: AsyncExitStack) -> _Parts:
