@@ -23,6 +23,7 @@ from collective.catalog import Catalog
 from collective.catalog.feeds import contacts
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.full_seconds import up_to
+from collective.core.rare_events import RareEvents
 from collective.core.tasks import is_set_within
 from collective.gossip import (
     REACHABLE,
@@ -88,6 +89,7 @@ class GossipDriver:
     def __init__(self, parts: GossipParts, random: Random) -> None:
         self._parts = parts
         self._catalog, self._clock, self._observer = parts.catalog, parts.catalog.clock, parts.catalog.observer
+        self._log = RareEvents(self._observer, self._clock)
         self._queues: dict[str, deque[bytes]] = {}  # by peer, while a task sends to it
         self._engine = Engine(
             parts.own,
@@ -401,7 +403,7 @@ class GossipDriver:
             pulled = await self._parts.taker.pull(peer, feeds)
             await self._report()  # the next comparison must see what came
         except CollectiveError as error:
-            self._observer.warning("sync.broken", peer=peer, reason=error.message)
+            self._log.warning("sync.broken", peer=peer, reason=error.message)
         finally:
             now = self._clock.monotonic()
             self._carry_out(self._engine.pulled(peer, pulled.complete, pulled.progress, now))

@@ -14,7 +14,7 @@ import contextlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
 from collective.catalog.entries.chain_rules import FeedState, Fork
@@ -24,6 +24,7 @@ from collective.catalog.feeds.forks import positions_to_ask
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
 from collective.core.errors import CollectiveError, Conflict, Unreachable
+from collective.core.rare_events import RareEvents
 from collective.core.sizes import by_size
 from collective.net.calls import FOLLOW
 from collective.transfer.peers.client import LEAST_BYTES_PER_SECOND, PeerCalls
@@ -136,6 +137,11 @@ class EntryTaker:
     _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
     _timeouts: dict[str, tuple[float, float]] = field(default_factory=dict)  # by peer: seconds, and until when
 
+    @cached_property
+    def _log(self) -> RareEvents:
+        """A refused entry is pulled again every few seconds."""
+        return RareEvents(self.catalog.observer, self.catalog.clock)
+
     async def take(self, domain: str, feed: bytes, entries: Sequence[bytes]) -> int:
         """Apply entries of one feed in order; how many were new. Raises: what the catalogue raises at the first bad."""
 
@@ -148,7 +154,7 @@ class EntryTaker:
             if isinstance(error, Gap):
                 self.catalog.observer.debug("sync.gap", peer=domain, feed=feed.hex(), reason=error.message)
             else:
-                self.catalog.observer.warning("sync.entry_refused", peer=domain, feed=feed.hex(), reason=error.message)
+                self._log.warning("sync.entry_refused", peer=domain, feed=feed.hex(), reason=error.message)
             raise
         if new:
             self.catalog.notifier.notify()
