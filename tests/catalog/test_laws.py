@@ -268,5 +268,5 @@ def test_a_broken_stored_entry_is_not_served(federation: TestFederation) -> None
         ((raw,),) = connection.execute("SELECT entry FROM entries ORDER BY rowid DESC LIMIT 1").fetchall()
         broken = raw[:50] + bytes([raw[50] ^ 4]) + raw[51:]
         connection.execute("UPDATE entries SET entry = ? WHERE entry = ?", (broken, raw))
-    with pytest.raises(Corrupt, match="broken"):
+    with pytest.raises(Misconfigured, match="broken"):
         alice.writer.entries_after(store, 1)

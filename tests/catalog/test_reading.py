@@ -12,7 +12,7 @@ from support.catalogs import TestFederation, operation_id, put
 from collective.catalog import Catalog, Reader, datastores, rights
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.queries.changed_folders import ChangedFolders
-from collective.core.errors import Corrupt
+from collective.core.errors import Misconfigured
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.wire import feed_pb2
 
@@ -31,7 +31,7 @@ def test_a_broken_entry_is_read_again_when_it_is_whole(tmp_path: Path) -> None:
         database.execute("UPDATE entries SET entry = ? WHERE rowid = ?", (content, row))
         database.commit()
         if content != raw:
-            with pytest.raises(Corrupt) as kept:
+            with pytest.raises(Misconfigured) as kept:
                 reader.entries_after(feed, 0)
     assert "broken hash" in kept.value.message
     assert reader.entries_after(feed, 0)[0] == raw

@@ -71,3 +71,18 @@ def test_a_mount_refuses_the_content_and_replaces_it(alice: Home, tmp_path: Path
     wait_for(lambda: alice.run("get", "/media/notes/c", "-").out == TEXT.decode(), "the renamed file")
     assert alice.ok("get", "/media/notes/a", "-").out == "new"
     assert sorted(os.listdir(notes)) == ["a", "c"]
+
+
+def test_doctor_finds_the_damage_and_status_reports_it_until_a_restart(alice: Home, original: Path) -> None:
+    assert "is broken" not in alice.ok("status").out
+    outcome = alice.run("doctor")
+    assert outcome.code == 1
+    assert "is broken: a small file differs from its checksum" in outcome.out
+    assert alice.ok("status").out.startswith("HEALTH_ERR: the database")
+
+    for name in "abc":
+        alice.ok("put", original, f"/media/notes/{name}")
+    alice.stop()
+    alice.start()
+    assert "no damage found" in alice.run("doctor").out
+    assert "is broken" not in alice.ok("status").out

@@ -175,7 +175,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
 
 def keep_old_keys(writer: FeedWriter, old: DataStore, new: DataStore) -> None:
     """Add the old DataStore's keys to the new one: its readers need them to decrypt the adopted pages."""
-    for key in writer.database.column("SELECT key FROM keys WHERE feed_id = ?", old.feed_id):
+    for key in writer.reader.keys_of(old.feed_id).values():
         store_keys.keep_key(writer, new.feed_id, key)
 
 

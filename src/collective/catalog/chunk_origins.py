@@ -56,7 +56,8 @@ class ChunkOrigins:
             for number, store_id, version_id, layout, is_here in rows:
                 self._last = number, store_id, version_id
                 if is_here:
-                    self._add(store_id, self._writer.reader.chunk_ids(feed_pb2.Layout.FromString(layout)))
+                    decoded = self._writer.database.decode(feed_pb2.Layout, layout)
+                    self._add(store_id, self._writer.reader.chunk_ids(decoded))
             return len(rows) == VERSIONS_AT_ONCE
 
     def note(self, store_id: bytes, chunk_ids: Iterable[bytes]) -> None:

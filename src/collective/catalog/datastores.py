@@ -247,7 +247,7 @@ def _host_score(writer: FeedWriter, member: Member) -> int:
 def definition_of(writer: FeedWriter, store_id: bytes) -> feed_pb2.DataStoreDefinition:
     """The latest definition that the owner signed."""
     raw = writer.database.value("SELECT definition FROM datastores WHERE feed_id = ?", store_id)
-    return feed_pb2.DataStoreDefinition.FromString(raw)
+    return writer.database.decode(feed_pb2.DataStoreDefinition, raw)
 
 
 def limits_with(

@@ -473,7 +473,7 @@ def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[byte
     with writer.database.each(query, writer.own_domain) as rows:
         versions = Spool(writer.database.path.parent, rows)  # an open query would keep the write-ahead log growing
     for store_id, version_id, layout in versions:
-        for id_ in found.keys() & writer.reader.chunk_ids(feed_pb2.Layout.FromString(layout)):
+        for id_ in found.keys() & writer.reader.chunk_ids(writer.database.decode(feed_pb2.Layout, layout)):
             found[id_].add((store_id, version_id))
     return found
 

@@ -19,7 +19,7 @@ from collective.wire import control_pb2, feed_pb2
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
 DAMAGED_ROW_HINT = (
     "look at the disk's health; then put the file again, or rebuild the database from friends' homes"
-    " (the manual: An old database)"
+    " (the manual: A broken database)"
 )
 DELETED = b"/.deleted"  # the parent path of deleted DataStores; earlier releases show them there, empty
 _AnyNode = TypeVar("_AnyNode")

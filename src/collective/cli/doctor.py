@@ -35,7 +35,7 @@ WITH_THIRD_HOME = {  # by the type of path; these work both ways
 @click.command()
 @json_option
 def doctor() -> None:
-    """Check clock, ports, FUSE, certificates, disks and peers, and say how to repair what is wrong.
+    """Check clock, ports, FUSE, certificates, disks, the database and peers, and say how to repair what is wrong.
 
     The exit code is 1 when something is broken.
     """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ from pathlib import Path
 from shlex import quote
 
 from collective.admission.member_keys import find_key_damage
+from collective.catalog.database.connection import NotUpgraded
+from collective.catalog.state.integrity import check_database
 from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
@@ -27,6 +30,7 @@ CLOCK_UNSYNCHRONISED = 5  # TIME_ERROR of adjtimex(2)
 TIMEX_BYTES = 256  # more than struct timex has anywhere
 LITTLE_SPACE_BYTES = 5_000_000_000
 READ_AHEAD_KIB = 256
+DATABASE_CHECK_SECONDS = 30.0  # a person waits for it
 NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs"})
 
 
@@ -41,12 +45,14 @@ class Check:
 
 
 def check_machine(home: Home, storage_paths: Iterable[str], now: float) -> Iterator[Check]:
-    """Clock, FUSE, read-ahead, certificates and disks. `now` in seconds since 1970."""
+    """Clock, FUSE, read-ahead, certificates, disks and the database. `now` in seconds since 1970."""
     yield _clock()
     yield _fuse()
     yield from _read_ahead(home)
     yield from _certificates(home, now)
     yield _disk(home.path, holds_database=True)
+    if home.database.exists():
+        yield _database(home)
     for path in dict.fromkeys(storage_paths):
         if not bucket_of(path)[0]:
             try:
@@ -122,6 +128,17 @@ def _certificates(home: Home, now: float) -> Iterator[Check]:
             yield Check("certificates", "error", damage.message, damage.hint)
             return
     yield Check("certificates", "ok", "all valid")
+
+
+def _database(home: Home) -> Check:
+    deadline = time.monotonic() + DATABASE_CHECK_SECONDS
+    try:
+        with home.reading() as reader:
+            is_complete = check_database(reader, lambda: time.monotonic() > deadline)
+    except CollectiveError as error:
+        return Check("database", "warning" if isinstance(error, NotUpgraded) else "error", error.message, error.hint)
+    part = "" if is_complete else f" in the part that {DATABASE_CHECK_SECONDS:.0f} s sufficed for"
+    return Check("database", "ok", f"no damage found{part}")
 
 
 def _disk(path: Path, *, holds_database: bool) -> Check:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from collective.catalog import Catalog
+from collective.catalog.database.damage import recorded_damage
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.retention.overflow import OverflowTotals, elsewhere
@@ -126,7 +127,9 @@ class StatusService:
         stores = self._assess(nodes, peers)
         own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]
         silent_nodes = {domain: names for safety in stores for domain, names in safety.silent_nodes.items()}
+        damage = recorded_damage(self.catalog.database.path)
         found = [  # the gravest first
+            *([Finding("error", damage.message, damage.hint, "database-damaged")] if damage else ()),
             *unverified_findings(writer),
             *missing_snapshot_findings(reader),
             *late_file_findings(writer),

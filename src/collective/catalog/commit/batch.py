@@ -194,7 +194,7 @@ class Batch:
     def _read_versions(self, versions: list[bytes]) -> None:
         query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id IN ({})"
         for version_id, is_released, layout in self._writer.database.rows_in(query, self._store.feed_id, ids=versions):
-            self._layouts[version_id] = feed_pb2.Layout.FromString(layout)
+            self._layouts[version_id] = self._writer.database.decode(feed_pb2.Layout, layout)
             if is_released:
                 self._released.add(version_id)
 

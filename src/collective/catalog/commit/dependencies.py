@@ -119,7 +119,7 @@ class QueuedRefusals:
         query = f"SELECT number, operation {refused} AND number > ? ORDER BY number LIMIT ?"
         rows = database.rows(query, store_id, self._read_up_to, ROWS_PER_READ)
         for number, raw in rows:
-            change = submit_pb2.StagedOperation.FromString(raw)
+            change = database.decode(submit_pb2.StagedOperation, raw)
             if change.refused_nanoseconds or _brings_file(change.operation):  # earlier releases store no time
                 for key in _blocked_keys(change.operation):
                     self._rows[key].append(number)
@@ -163,7 +163,7 @@ class QueuedRefusals:
                     continue
                 random, reason, raw, is_later = row
                 if random not in sent_again and not is_later:
-                    refused_ns = submit_pb2.StagedOperation.FromString(raw).refused_nanoseconds
+                    refused_ns = database.decode(submit_pb2.StagedOperation, raw).refused_nanoseconds
                     if key[0] in LASTING or _was_made_before(operation.time_nanoseconds, refused_ns, now):
                         return _refused_after(reason)
                     break

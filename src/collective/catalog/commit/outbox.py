@@ -177,7 +177,7 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256) -> list[
         limit,
     )
     fitting = next(by_size(rows, itemgetter(1), MAX_BATCH_BYTES), [])
-    batch = [QueuedRow(number, Change.FromString(raw)) for number, _, raw in fitting]
+    batch = [QueuedRow(number, writer.database.decode(Change, raw)) for number, _, raw in fitting]
     versions = [row.change for row in batch if row.change.HasField("layout")]
     names = [name for one in versions for name in (*one.layout.pages, *one.layout.key_pages)]
     pages = writer.reader.pages(names)
@@ -204,7 +204,8 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
             if number not in feeds:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                change = Change.FromString(database.value("SELECT operation FROM staged WHERE number = ?", number))
+                raw = database.value("SELECT operation FROM staged WHERE number = ?", number)
+                change = database.decode(Change, raw)
                 change.promised = False  # no reservation lasts until a retry
                 change.refused_nanoseconds = int(now * 1e9) if is_blocking(change.operation, outcome) else 0
                 # an adopter gets all of these, so later changes have to be made on top of them
@@ -248,7 +249,7 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingCh
     listed = []
     for number, feed_id, state, reason, since, raw in sorted(waiting + refused):
         store = writer.reader.store(feed_id)
-        operation = Change.FromString(raw).operation
+        operation = writer.database.decode(Change, raw).operation
         change = control_pb2.PendingChange(
             number=number,
             store_id=feed_id,
@@ -327,7 +328,7 @@ def next_refused_page(writer: FeedWriter, store: DataStore, after: int) -> int:
 
 
 def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool:
-    operation = Change.FromString(raw).operation
+    operation = writer.database.decode(Change, raw).operation
     try:
         writer.reader.tree.get(located(store, getattr(operation, str(operation.WhichOneof("change"))).inode))
     except NotFound:
@@ -360,7 +361,7 @@ def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
     with database.change():
         for number in numbers:
             if raw := database.value("SELECT operation FROM staged WHERE number = ? AND state = ?", number, REFUSED):
-                kinds[number] = Change.FromString(raw).operation.WhichOneof("change")
+                kinds[number] = database.decode(Change, raw).operation.WhichOneof("change")
         if built_on := {number for number, kind in kinds.items() if kind in ("link", "set_content")}:
             _rebase_later_changes(writer, built_on)
         for number in kinds:
@@ -375,7 +376,7 @@ def _rebase_later_changes(writer: FeedWriter, discarded: set[int]) -> None:
     query = "SELECT number, feed_id, operation FROM staged WHERE state <> ? AND number > ? ORDER BY number"
     for rows in writer.database.batches(query, DONE, after=(min(discarded) - 1,), size=REFUSED_PER_PAGE):
         for number, store_id, raw in rows:
-            change = Change.FromString(raw)
+            change = writer.database.decode(Change, raw)
             is_rebased = stores[store_id].rebase(change.operation)
             if number in discarded:
                 stores[store_id].note(change.operation)

@@ -33,7 +33,7 @@ class QueuedFiles:
         query = "SELECT number, operation FROM staged WHERE +feed_id = ? AND number <= ? AND number > ? ORDER BY number"
         for rows in reader.database.batches(query, store.feed_id, up_to, after=(0,), size=ROWS_PER_LOOK):
             for _, raw in rows:
-                change = submit_pb2.StagedOperation.FromString(raw)
+                change = reader.database.decode(submit_pb2.StagedOperation, raw)
                 self.note_place(change.operation)
                 self._note_content(change)
 
@@ -131,7 +131,8 @@ class QueuedLinks(QueuedFiles):
         query = "SELECT state, feed_id, operation FROM staged WHERE writer = ? AND random = ?"
         if (row := self._reader.database.row(query, *change_id)) is None:
             return None
-        return row[0], content_in(row[1], content_of(submit_pb2.StagedOperation.FromString(row[2]).operation))
+        change = self._reader.database.decode(submit_pb2.StagedOperation, row[2])
+        return row[0], content_in(row[1], content_of(change.operation))
 
     def final_names(self, number: int) -> tuple[Sequence[bytes], bool]:
         """As `names_of`, by a link that the inode keeps if there is one; and whether another has taken that name."""

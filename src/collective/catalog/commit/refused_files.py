@@ -25,7 +25,7 @@ def refusal_reasons(reader: Reader, store_id: bytes, since_nanoseconds: float = 
     query = f"{_ROWS} ORDER BY number"
     for rows in reader.database.batches(query, store_id, REFUSED, after=(0,), size=REFUSED_PER_PAGE):
         for _, is_shown, reason, raw in rows:
-            change = submit_pb2.StagedOperation.FromString(raw)
+            change = reader.database.decode(submit_pb2.StagedOperation, raw)
             if is_shown or max(change.operation.time_nanoseconds, change.refused_nanoseconds) >= since_nanoseconds:
                 reasons[change.operation.id.random] = reason
                 for inode in inodes_changed_by(change.operation):

@@ -29,8 +29,11 @@ from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, islice
 from operator import length_hint
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from google.protobuf.message import DecodeError, Message
+
+from collective.catalog.database.damage import record_damage
 from collective.catalog.database.migrations import SCHEMA_VERSION, migrate
 from collective.catalog.database.wal_index import create_wal_index, map_header
 from collective.core.disk_errors import disk_error
@@ -51,6 +54,8 @@ PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
 # a temporary file fails with these on a full disk, past a quota, and without a free inode
 NO_TEMPORARY_FILE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN)
+UNDECODABLE = ("Could not decode to UTF-8", "user-defined function raised")  # a text column; in `removed_mode`
+_Message = TypeVar("_Message", bound=Message)
 _ONE_ROW = re.compile(r"([^?]*VALUES )(\((?:\?, )*\?\))([^?]*)")  # all parameters stand in one row of VALUES
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 
@@ -207,6 +212,17 @@ class Database:
     def _error(self, error: sqlite3.Error) -> CollectiveError:
         self._sync_failed = self._sync_failed or _code(error) in FAILED_SYNCS
         return database_error(error, self.path)
+
+    def damaged(self, reason: str) -> Misconfigured:
+        """Record that a row is not what was written; the error to raise."""
+        return record_damage(self.path, reason)
+
+    def decode(self, kind: type[_Message], stored: bytes | None) -> _Message:
+        """The message in a column, empty for NULL. Each was decoded before it was stored. Raises: Misconfigured."""
+        try:
+            return kind.FromString(stored or b"")
+        except DecodeError as error:
+            raise self.damaged(f"a stored {kind.__name__} cannot be decoded") from error
 
     def row(self, query: str, *values: object) -> tuple[Any, ...] | None:
         """The first row of a query, None when there is none."""
@@ -485,15 +501,12 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
         case sqlite3.SQLITE_FULL:
             return disk_error(OSError(errno.ENOSPC, ""), what)
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
-            # Not Corrupt, which blames the entry or change at hand. SQLite also says this of a read that met EIO.
+            # SQLite also says this of a read that met EIO.
             if (refusal := _probe_disk(path)) is not None and refusal.errno == errno.EIO:
                 return disk_error(refusal, what)
-            mend = (
-                "a failed read looks the same: see `dmesg`; if the disk is sound, unmount, stop the coordinator, move"
-                f" {path}* to another folder and start it again: friends' homes send the data back. Without friends,"
-                " restore a backup (the manual: An old database)"
-            )
-            return Misconfigured(f"the database {path} is broken: {error}", mend)
+            return record_damage(path, str(error))
+        case _ if str(error).startswith(UNDECODABLE):
+            return record_damage(path, "a row cannot be decoded")
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             return Unreachable(
                 f"the database {path} is locked by another program",

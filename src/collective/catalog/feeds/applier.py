@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.catalog.entries.chain_rules import FeedState, check_follows
+from collective.catalog.entries.chain_rules import Feed, FeedState, check_follows
 from collective.catalog.entries.entry import (
     ParsedEntry,
     decode,
@@ -51,6 +51,7 @@ class EntryApplier:
         self.root_certificate = root_certificate
         self.root_feed_id = root_feed_id(root_certificate.public_bytes(Encoding.DER))
         self.built_trees: dict[bytes, shadow_tree.BuiltTree] = {}  # by feed: trees that wait to be shown
+        self._sound_heads: dict[bytes, FeedState] = {}  # by feed: the last that was checked or set here
 
     def verify(self, entry: ParsedEntry) -> tuple[str, str]:
         """Check the signature against the feed's one writer; (kind, owner). Raises: Corrupt, NotFound, Refused."""
@@ -84,18 +85,26 @@ class EntryApplier:
                     return signing_public_key(operation.signing_key.certificate, authority, domain)
         raise NotFound(f"the signing key of {domain} has not arrived yet")
 
+    def check_head(self, feed: Feed | None) -> None:
+        """As the reader's, before an entry is signed on a head or judged by it; free for one that `apply` has set."""
+        if feed is not None and self._sound_heads.get(feed.feed_id) != feed.head:
+            self.reader.check_head(feed.feed_id)
+            self._sound_heads[feed.feed_id] = feed.head
+
     def apply(self, entry: ParsedEntry, *, is_new: bool = False, applied: InodeTables | None = None) -> None:
         """Verify, chain, store, apply; inside a transaction. `is_new`, `applied`: as for `open_entry`."""
         header = entry.header
         kind, owner = self.verify(entry)
         feed = self.reader.feed(header.feed_id)
+        self.check_head(feed)
         check_follows(feed.head if feed else FeedState(), entry, epoch_start_of(entry, kind))
         if feed is None:
             number = stores.add_feed(self.database, header.feed_id, kind, owner)
             stores.note_joined(self.database)
         else:
             number = feed.id
-        stores.set_head(self.database, number, FeedState.after(entry))
+        head = self._sound_heads[header.feed_id] = FeedState.after(entry)
+        stores.set_head(self.database, number, head)
         self.database.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", number, header.seq, entry.hash, entry.raw)
         self.change_tables(entry, kind, owner, number)
         tree, opened_seq = (feed.tree, feed.opened_seq) if feed else (number, 0)

@@ -56,7 +56,7 @@ class FeedReceiver:
         where a store's tree would be rebuilt within this change.
 
         Raises: Gap (pull what is missing), Corrupt, Refused, NotFound (its writer is not known yet), Conflict (a new
-        fork, or an unknown entry of an own feed).
+        fork, or an unknown entry of an own feed), Misconfigured (the database is damaged).
         """
         entry = parse_entry(raw)
         with self._database.lock:
@@ -65,6 +65,7 @@ class FeedReceiver:
             if existing == entry.hash or is_in_snapshot(self._reader, entry.header):
                 return False
             kind, owner = self._applier.verify(entry)
+            self._applier.check_head(feed)
             own = self._writer.writes(kind, owner)
             if feed is not None and feed.forked:
                 return self._take_while_forked(feed, entry, own=own, at_once=at_once)
@@ -79,6 +80,8 @@ class FeedReceiver:
                         return False
                 return self._take(feed, entry, kind, existing, own=own, at_once=at_once)
             except Fork:
+                for seq in (entry.header.seq - 1, entry.header.seq):  # raises if the hash that differs is damaged
+                    self._reader.entries_after(entry.header.feed_id, seq - 1, max_entries=1)
                 self._keep_fork(entry)
                 raise
 

@@ -98,9 +98,9 @@ def missing_wraps(writer: FeedWriter, now: float) -> list[feed_pb2.KeyWrap]:
     for store in writer.reader.own_datastores():
         query = "SELECT key_name, recipient, recipient_key FROM wraps WHERE feed_id = ?"
         there = set(writer.database.rows(query, store.feed_id))
-        keys = writer.database.rows("SELECT name, key FROM keys WHERE feed_id = ?", store.feed_id)
+        keys = writer.reader.keys_of(store.feed_id)
         for domain, wrapping_key in readers_of(writer, store, now):
-            for name, key in keys:
+            for name, key in keys.items():
                 if (name, domain, wrapping_key) not in there:
                     wraps.append(wrap_for(store.feed_id, key, domain, wrapping_key))
     return wraps

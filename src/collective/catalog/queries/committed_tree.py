@@ -13,6 +13,7 @@ from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
+from collective.catalog.database.damage import DAMAGED_FILE
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, located
@@ -31,7 +32,7 @@ _NODE_COLUMNS = (
     f" CASE WHEN i.size_bytes > {CHUNK_SIZE_BACKUP_BYTES} THEN i.content END"  # a smaller one has no chunk for a hole
 )
 CHILDREN = "FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.inode WHERE l.store = ? AND l.parent = ?"
-_LOOKUP = f"SELECT {_NODE_COLUMNS} {CHILDREN} AND l.name = ?"
+_LOOKUP = f"SELECT {_NODE_COLUMNS}, l.name {CHILDREN} AND l.name = ?"
 _PAGE = f"SELECT {_NODE_COLUMNS}, l.name {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
 _GET = f"SELECT {_NODE_COLUMNS} FROM inodes i WHERE i.store = ? AND i.number = ?"
 _PLACES = "SELECT parent, name FROM links WHERE store = ? AND inode = ?"
@@ -146,6 +147,8 @@ class CommittedTree:
         if parent_ino not in self.namespace.synthetic:
             store = self._readable_store(parent_ino)
             if rows := self._database.rows(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name):
+                if rows[0][-1] != name:  # SQLite trusts the order of its keys
+                    raise self._database.damaged("the names of a folder are out of order")
                 return _nodes(store, rows)[0]
         raise NotFound(f"there is no {path_text(name)}")
 
@@ -207,7 +210,10 @@ class CommittedTree:
         )
         if row is None:
             raise NotFound("there is no such file any more")
-        return content_in(node.store_id or b"", feed_pb2.Content.FromString(row[0]) if row[0] is not None else None)
+        content = content_in(node.store_id or b"", self._database.decode(feed_pb2.Content, row[0]))
+        if isinstance(content, Inline) and content.failed_crc32 is not None and node.owner == self._own_domain:
+            self._database.damaged(DAMAGED_FILE)  # not for other owners: their snapshots may bring any checksum
+        return content
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """The extended attributes of an inode. Raises: NotFound."""

@@ -134,7 +134,7 @@ class _ChunkLists:
         """Hashes of its lists: equal when the chunks are."""
         query = "SELECT layout FROM versions WHERE feed_id = ? AND version_id = ?"
         layout = self._reader.database.value(query, self._store.feed_id, version)
-        return tuple(feed_pb2.Layout.FromString(layout or b"").pages)
+        return tuple(self._reader.database.decode(feed_pb2.Layout, layout).pages)
 
     def file(self, inode: int) -> tuple[int, bytes]:
         """(inode, present version or b"") of the file that an earlier content belongs to. Programs that save by

@@ -385,7 +385,7 @@ class JoinedTree:
         row = self._reader.database.row("SELECT feed_id, operation FROM staged WHERE number = ?", number)
         if row is None:
             return None
-        operation = submit_pb2.StagedOperation.FromString(row[1]).operation
+        operation = self._reader.database.decode(submit_pb2.StagedOperation, row[1]).operation
         return content_in(row[0], (operation.create if operation.HasField("create") else operation.set_content).content)
 
 

@@ -19,7 +19,7 @@ from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, ROOT_NUMBER, bounded
 from collective.catalog.tree.overlay import Overlay, StoreState
-from collective.core.errors import Corrupt
+from collective.core.errors import Misconfigured
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class QueuedStore:
 
     def add(self, number: int, raw: bytes, since_ms: int, state: str, *, defer: bool) -> None:
         """Take the next row of the queue. With `defer` it is left for `take_deferred`, where that is possible."""
-        change = submit_pb2.StagedOperation.FromString(raw)
+        change = self._reader.database.decode(submit_pb2.StagedOperation, raw)
         place = _unchecked_place(change)
         # A deferred row makes `is_outdated` reload all refused rows, so defer only while the others outnumber them.
         self._refused_minus_others += 1 if state == "refused" else -1
@@ -78,7 +78,8 @@ class QueuedStore:
         for start in range(0, len(numbers), ROWS_PER_LOOK):
             rows = self._reader.database.rows(_ROWS, json.dumps([*numbers[start : start + ROWS_PER_LOOK]]))
             for number, raw, since_ms in sorted(rows):
-                self._lay_on(number, submit_pb2.StagedOperation.FromString(raw), since_ms * 10**6, refused=False)
+                change = self._reader.database.decode(submit_pb2.StagedOperation, raw)
+                self._lay_on(number, change, since_ms * 10**6, refused=False)
             self._overlay.pack()
         if not self._deferred.count:
             self._deferred = DeferredChanges()  # frees its arrays
@@ -134,7 +135,7 @@ class QueuedStore:
         while seq < self._checked_seq:
             try:
                 entries = self._reader.entries_after(self._store.feed_id, seq)
-            except Corrupt:
+            except Misconfigured:
                 return True
             for entry in map(parse_entry, entries):
                 seq, part = seq + 1, self._reader.decrypted(entry)

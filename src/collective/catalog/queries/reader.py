@@ -18,7 +18,14 @@ from cryptography import x509
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed, FeedState, ForkState
-from collective.catalog.entries.entry import ParsedEntry, decode, decrypt_part, decrypt_sub_path, parse_entry
+from collective.catalog.entries.entry import (
+    ParsedEntry,
+    decode,
+    decrypt_part,
+    decrypt_sub_path,
+    key_name_of,
+    parse_entry,
+)
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import Verdict, counts_in, judge, path_covers
@@ -34,6 +41,7 @@ from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_ex
 from collective.wire import feed_pb2, submit_pb2
 
 _VALUE = "(SELECT value FROM meta WHERE key = '{}')"
+_KEY = "SELECT key FROM keys WHERE name = ?"
 _COUNTERS = "SELECT " + ", ".join(map(_VALUE.format, ("changes", "joined", "staged")))
 
 
@@ -123,15 +131,21 @@ class Reader:
         return [
             Member(
                 domain=domain,
-                ca_certificate=_read_certificate(ca),
+                ca_certificate=self._certificate(ca),
                 generation=generation,
                 feed_id=feed_id,
                 removed=bool(removed),
-                record=feed_pb2.Card.FromString(record) if record is not None else None,
+                record=self.database.decode(feed_pb2.Card, record) if record is not None else None,
                 signing_certificate=certificate,
             )
             for domain, ca, generation, feed_id, removed, record, certificate in rows
         ]
+
+    def _certificate(self, stored: bytes) -> x509.Certificate:
+        try:
+            return _read_certificate(stored)
+        except (ValueError, x509.InvalidVersion) as error:
+            raise self.database.damaged("a member's certificate cannot be decoded") from error
 
     def active_members(self) -> dict[str, Member]:
         """The members that were not removed, by domain, in the order of the member list."""
@@ -151,7 +165,8 @@ class Reader:
 
     def member_record(self, domain: str) -> feed_pb2.Card:
         """As `own_member_record`, of any member."""
-        return feed_pb2.Card.FromString(self.database.value("SELECT card FROM cards WHERE domain = ?", domain) or b"")
+        stored = self.database.value("SELECT card FROM cards WHERE domain = ?", domain)
+        return self.database.decode(feed_pb2.Card, stored)
 
     def outdated_members(self) -> set[str]:
         """The other active members whose record is of version 0.1.0."""
@@ -189,7 +204,7 @@ class Reader:
         prefixes: set[int] = set()
         removed = self.removed_members()
         for feed_id, owner, definition_bytes, epoch_number, is_unverified, number in rows:
-            definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
+            definition = self.database.decode(feed_pb2.DataStoreDefinition, definition_bytes)
             stores.append(
                 DataStore(
                     feed_id=feed_id,
@@ -201,7 +216,7 @@ class Reader:
                     key_name=definition.key_name,
                     inode_prefix=free_prefix(definition.inode_prefix, prefixes),
                     metadata=dict(definition.metadata),
-                    readable=number is not None and self.store_key(definition.key_name) is not None,
+                    readable=number is not None and self.database.has(_KEY, definition.key_name),
                     store_number=number or 0,
                     limits=limits_of(definition),
                     adopts=definition.adopts,
@@ -281,7 +296,7 @@ class Reader:
     def grants_of(self, owner: str) -> list[feed_pb2.Grant]:
         """All grants of a member as they were signed, including ended ones."""
         rows = self.database.rows("SELECT grant_ FROM grants WHERE owner = ? ORDER BY seq, id", owner)
-        return [feed_pb2.Grant.FromString(row[0]) for row in rows]
+        return [self.database.decode(feed_pb2.Grant, row[0]) for row in rows]
 
     def may(
         self, subject: FederatedAddress | str, right: int, store_id: bytes, sub_path: bytes | None = b"", *, now: float
@@ -324,7 +339,7 @@ class Reader:
     def federation_domain(self) -> str:
         """As the certificates of all members name it; "" before one is known."""
         if not self._federation_domain and (authority := self.database.value("SELECT ca FROM members LIMIT 1")):
-            self._federation_domain = read_text_extension(_read_certificate(authority), OID_FEDERATION_DOMAIN)
+            self._federation_domain = read_text_extension(self._certificate(authority), OID_FEDERATION_DOMAIN)
         return self._federation_domain
 
     def may_read(self, domain: str, store_id: bytes, now: float) -> bool:
@@ -383,8 +398,13 @@ class Reader:
         return None
 
     def store_key(self, key_name: bytes) -> bytes | None:
-        """A DataStore key by its name, None when this home does not hold it."""
-        return self.database.value("SELECT key FROM keys WHERE name = ?", key_name)
+        """A DataStore key by its name, None when this home does not hold it. Raises: as `read_key`."""
+        return read_key(self.database, key_name)
+
+    def keys_of(self, store_id: bytes) -> dict[bytes, bytes]:
+        """The keys of a DataStore that this home holds, by name. Raises: as `read_key`."""
+        rows = self.database.rows("SELECT name, key FROM keys WHERE feed_id = ?", store_id)
+        return {name: _checked_key(self.database, name, key) for name, key in rows}
 
     def decrypted(self, entry: ParsedEntry) -> feed_pb2.StoreSealed | None:
         """The encrypted part of a store's entry; None while its key is missing. A broken one is empty, since it never
@@ -433,6 +453,20 @@ class Reader:
         feed = self.feed(feed_id)
         return feed.head if feed is not None else FeedState()
 
+    def check_head(self, feed_id: bytes) -> None:
+        """Compare a feed's head with its stored entry, unless a snapshot stands for that. Raises: Misconfigured."""
+        with self.database.read_transaction():
+            if (feed := self.feed(feed_id)) is None or feed.head.seq <= feed.dropped_seq:
+                return
+            query = "SELECT entry, hash FROM entries WHERE feed = ? AND seq = ?"
+            raw, digest = self.database.row(query, feed.id, feed.head.seq) or (b"", None)
+        is_intact = _is_intact(raw, digest)
+        if is_intact and FeedState.after(parse_entry(raw)) == feed.head:
+            return
+        error = self.database.damaged(f"the head of feed {feed_id.hex()[:12]} differs from its stored entry")
+        if is_intact or digest != feed.head.hash:  # else only the entry is damaged, and the head is right
+            raise error
+
     def knows_writer(self, feed_id: bytes) -> bool:
         """Whether an admission or a DataStore definition here names a feed."""
         query = "SELECT 1 FROM members WHERE feed_id = ?1 UNION ALL SELECT 1 FROM datastores WHERE feed_id = ?1"
@@ -471,7 +505,7 @@ class Reader:
     def entries_after(
         self, feed_id: bytes, seq: int, *, max_bytes: int = 1 << 20, max_entries: int = 1024
     ) -> list[bytes]:
-        """Entries past `seq`, verbatim, at least one when there is any. Raises: Corrupt (a stored one is broken)."""
+        """Entries past `seq`, verbatim, at least one when there is any. Raises: Misconfigured (a damaged one)."""
         with self.database.each(
             "SELECT e.seq, e.hash, e.entry FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
             " AND e.seq > ? ORDER BY e.seq LIMIT ?",
@@ -482,7 +516,7 @@ class Reader:
             batch = next(by_size(rows, lambda row: len(row[2]), max_bytes), [])
         entries = [row[2] for row in takewhile(lambda row: _is_intact(row[2], row[1]), batch)]
         if batch and not entries:
-            raise Corrupt(f"the stored entry {batch[0][0]} of feed {feed_id.hex()[:12]} has a broken hash")
+            raise self.database.damaged(f"entry {batch[0][0]} of feed {feed_id.hex()[:12]} has a broken hash")
         return entries
 
     def feeds_for(self, member_domain: str, now: float) -> set[bytes]:
@@ -518,7 +552,7 @@ class Reader:
         )
         if row is None:
             raise NotFound("there is no such version here")
-        return feed_pb2.Layout.FromString(row[0])
+        return self.database.decode(feed_pb2.Layout, row[0])
 
     def layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
         """Also of a version that is only queued here. Raises: NotFound."""
@@ -542,7 +576,7 @@ class Reader:
             store_id,
             ids=version_ids,
         )
-        return {id_: (feed_pb2.Layout.FromString(layout), bool(is_placed)) for id_, layout, is_placed in rows}
+        return {id_: (self.database.decode(feed_pb2.Layout, layout), bool(placed)) for id_, layout, placed in rows}
 
     def is_only_queued(self, store_id: bytes, version_id: bytes) -> bool:
         """Whether a queued change of this home brings a version that is in no entry yet."""
@@ -552,7 +586,7 @@ class Reader:
         row = self.database.row(
             "SELECT operation FROM staged WHERE version_id = ? AND feed_id = ? LIMIT 1", version_id, store_id
         )
-        return submit_pb2.StagedOperation.FromString(row[0]).layout if row else None
+        return self.database.decode(submit_pb2.StagedOperation, row[0]).layout if row else None
 
     def held_layouts(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, feed_pb2.Layout]:
         """The layouts of those versions that are placed on this home and that it holds whole."""
@@ -564,7 +598,7 @@ class Reader:
             self.own_domain,
             ids=version_ids,
         )
-        return {version_id: feed_pb2.Layout.FromString(layout) for version_id, layout in rows}
+        return {version_id: self.database.decode(feed_pb2.Layout, layout) for version_id, layout in rows}
 
     def page(self, name: bytes) -> bytes | None:
         """A page by its name, None when it is not here."""
@@ -685,8 +719,20 @@ def _read_certificate(der: bytes) -> x509.Certificate:
 def _is_intact(entry: bytes, digest: object) -> bool:
     try:
         return parse_entry(entry).hash == digest
-    except Corrupt:
+    except (Corrupt, Misconfigured):
         return False
+
+
+def read_key(database: Database, key_name: bytes) -> bytes | None:
+    """A DataStore key by its name, None when it is not here. Raises: Misconfigured (it is damaged)."""
+    key = database.value(_KEY, key_name)
+    return None if key is None else _checked_key(database, key_name, key)
+
+
+def _checked_key(database: Database, name: bytes, key: bytes) -> bytes:
+    if key_name_of(key) != name:
+        raise database.damaged("a DataStore's key differs from its hash")
+    return key
 
 
 def purged_key(member: str) -> str:

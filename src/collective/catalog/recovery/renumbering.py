@@ -78,7 +78,7 @@ def renumber_queues(writer: FeedWriter) -> bool:
         with database.change():
             last = database.value("SELECT number FROM staged WHERE feed_id = ? AND random = ?", feed_id, last_id)
             query = "SELECT number, operation FROM staged WHERE feed_id = ? AND number <= ? ORDER BY number"
-            queued = {number: Change.FromString(raw) for number, raw in database.rows(query, feed_id, last)}
+            queued = {number: database.decode(Change, raw) for number, raw in database.rows(query, feed_id, last)}
             renumber_operations(writer, store, branch, (one.operation for one in queued.values()))
             rows = [(one.SerializeToString(), number) for number, one in queued.items()]
             database.execute_many("UPDATE staged SET operation = ? WHERE number = ?", rows)

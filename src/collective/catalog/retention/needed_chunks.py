@@ -144,7 +144,7 @@ def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Versi
     found = []
     for rows in _version_batches(writer, "released"):
         for store_id, version_id, raw, *_ in rows:
-            layout = feed_pb2.Layout.FromString(raw)
+            layout = writer.database.decode(feed_pb2.Layout, raw)
             if any(writer.reader.page(name) is not None for name in layout.pages[:1]):
                 found.append(((store_id, version_id), layout))
         if len(found) >= RELEASED_PER_ROUND:
@@ -223,7 +223,7 @@ class _Search:
         query = "SELECT number, feed_id, operation FROM staged WHERE number > ? ORDER BY number"
         for rows in self._writer.database.batches(query, after=(0,), size=VERSIONS_AT_ONCE):
             for _, store_id, raw in rows:
-                change = submit_pb2.StagedOperation.FromString(raw)
+                change = self._writer.database.decode(submit_pb2.StagedOperation, raw)
                 self._keep(store_id, change.layout)
                 if version_id := content_of(change.operation).version_id:
                     self.named.add(version_id)
@@ -232,13 +232,13 @@ class _Search:
     def versions(self, found: Garbage, in_step: Container[str]) -> Iterator[None]:
         for version in self.named:
             for store_id, raw in self._writer.database.rows(_RELEASED, version):
-                self._keep(store_id, feed_pb2.Layout.FromString(raw))
+                self._keep(store_id, self._writer.database.decode(feed_pb2.Layout, raw))
         members = self._writer.reader.active_members()
         for rows in _version_batches(self._writer, "NOT released"):
             for store_id, version_id, raw, is_here, is_placed, is_held, is_given_up, is_written_here in rows:
                 if not (is_here or is_placed or is_held or is_given_up or self._pages):
                     continue
-                place, layout = (store_id, version_id), feed_pb2.Layout.FromString(raw)
+                place, layout = (store_id, version_id), self._writer.database.decode(feed_pb2.Layout, raw)
                 needs_chunks = bool(is_here or is_placed or is_held)
                 if needs_chunks and not is_placed and is_surplus_here(self._writer, place, in_step):
                     found.surplus.append(place)
@@ -285,7 +285,7 @@ class _Search:
         before = self._chunks.total_bytes
         for rows in _version_batches(self._writer, "TRUE"):
             for store_id, _, raw, *_ in rows:
-                left, owner = self.left_of(feed_pb2.Layout.FromString(raw)), owners.get(store_id)
+                left, owner = self.left_of(self._writer.database.decode(feed_pb2.Layout, raw)), owners.get(store_id)
                 if owner in suspects or store_id in related:
                     for id_ in left:
                         found.own_held_back_bytes += (store_id in related) * (self._chunks.size_of(id_) or 0)

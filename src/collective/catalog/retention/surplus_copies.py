@@ -77,4 +77,4 @@ def holds(writer: FeedWriter, version: Version, domain: str, in_step: Container[
         domain,
     )
     is_held, record = row or (False, None)
-    return bool(is_held) and not any(node.silent for node in feed_pb2.Card.FromString(record or b"").nodes)
+    return bool(is_held) and not any(node.silent for node in writer.database.decode(feed_pb2.Card, record).nodes)

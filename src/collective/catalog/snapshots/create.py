@@ -5,14 +5,17 @@ due --blocks written--> stored here --laid out as two versions--> an entry of th
 
 from __future__ import annotations
 
+import sqlite3
 from contextlib import closing
 
 from blake3 import blake3
 
-from collective.catalog.database.connection import open_for_reading
+from collective.catalog.database.connection import database_error, open_for_reading
+from collective.catalog.database.damage import recorded_damage
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.snapshots.kept import Snapshot, kept_snapshots
 from collective.catalog.snapshots.truncate import SWEPT_PER_SLICE
+from collective.catalog.state.integrity import check_before_snapshot
 from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
@@ -46,8 +49,21 @@ def _is_due(kept: list[Snapshot], head_seq: int, every: int) -> bool:
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
-    """Write the blocks of both parts at the head as it is now; the base. Others may append meanwhile."""
+    """Write the blocks of both parts at the head as it is now; the base. Others may append meanwhile.
+
+    Raises: NotFound; Misconfigured if the database is damaged: homes that start from the snapshot would inherit that.
+    """
+    if (damage := recorded_damage(writer.database.path)) is not None:
+        raise damage
+    writer.reader.check_head(store_id)
     _delete_unused_blocks(writer, store_id)
+    try:
+        return _write_blocks(writer, store_id)
+    except sqlite3.Error as error:
+        raise database_error(error, writer.database.path) from error
+
+
+def _write_blocks(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
     with closing(open_for_reading(writer.database.path)) as reading:
         reading.execute("BEGIN")
         row = reading.execute(
@@ -58,6 +74,7 @@ def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
         if row is None:
             raise NotFound("that DataStore's tree is not all here")
         number, tree, epoch, epoch_id, seq, hash_, lamport = row
+        check_before_snapshot(writer.database, reading, store_id, tree)
         keys = {"feed": number, "feed_id": store_id, "store": tree, "tree": tree}
         base = feed_pb2.Position(epoch_number=epoch, epoch_id=epoch_id, seq=seq, hash=hash_)
         head = feed_pb2.SnapshotHead(format=FORMAT, feed_id=store_id, base=base, base_lamport=lamport)

@@ -46,7 +46,7 @@ def forget_unusable(database: Database, own: str) -> None:
     rows = database.rows("SELECT feed_id, definition FROM datastores WHERE owner <> ?", own)
     for feed_id, definition in rows:
         try:
-            check_definition(feed_pb2.DataStoreDefinition.FromString(definition))
+            check_definition(database.decode(feed_pb2.DataStoreDefinition, definition))
         except Refused:
             _forget(database, feed_id)
             note_joined(database)

@@ -162,7 +162,7 @@ def _define(database: Database, domain: str, change: feed_pb2.DataStoreDefinitio
     if taken:
         return taken
     before = database.row("SELECT definition FROM datastores WHERE feed_id = ?", change.feed_id)
-    if before is not None and feed_pb2.DataStoreDefinition.FromString(before[0]).key_name != change.key_name:
+    if before is not None and database.decode(feed_pb2.DataStoreDefinition, before[0]).key_name != change.key_name:
         # a new key is made when a member lost READ: tickets of before are void, here as at the owner's
         database.set_meta("policy_epoch", (database.meta("policy_epoch") or 1) + 1)
     values = change.feed_id, domain, change.path, lamport, change.SerializeToString()

@@ -88,13 +88,13 @@ def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iter
 def open_stored(database: Database, feed: Feed, tree: int, after_seq: int, last_seq: int) -> int:
     """Apply one slice of a store's entries to a tree, as far as their keys are here; the seq that it has reached.
 
-    Inside a change. Raises: Corrupt (a stored entry is damaged, which must not be skipped like an invalid one).
+    Inside a change. Raises: Misconfigured, Corrupt (a damaged entry, which must not be skipped like an invalid one).
     """
     query = "SELECT seq, hash, entry FROM entries WHERE feed = ? AND seq > ? AND seq <= ? ORDER BY seq"
     reached, size_bytes = after_seq, 0
     for seq, hash_, raw in database.connection().execute(query, (feed.id, after_seq, last_seq)):
         if (entry := parse_entry(raw)).hash != hash_:
-            raise Corrupt(f"the stored entry {seq} of feed {feed.feed_id.hex()[:12]} is broken")
+            raise database.damaged(f"entry {seq} of feed {feed.feed_id.hex()[:12]} has a broken hash")
         if not stores.open_entry(database, tree, entry):
             break
         reached, size_bytes = seq, size_bytes + len(raw)

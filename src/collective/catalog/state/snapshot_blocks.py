@@ -121,11 +121,23 @@ def _block(table: Table, rows: Sequence[tuple[Any, ...]]) -> feed_pb2.SnapshotBl
         column.absent.extend(index for index, value in enumerate(values) if value is None)
         if kind == "i":
             column.integers.extend(value or 0 for value in values)
+        elif (table.name, name) == ("history", "content"):
+            column.strings.extend(map(_loadable_content, values))
         elif kind == "b":
             column.strings.extend(value or b"" for value in values)
         else:
             column.strings.extend(str(value or "").encode() for value in values)
     return block
+
+
+def _loadable_content(stored: bytes | None) -> bytes:
+    """An earlier content as it is. One that cannot be decoded would make every home refuse the snapshot: it becomes one
+    that fails its checksum."""
+    try:
+        feed_pb2.Content.FromString(stored or b"")
+    except DecodeError:
+        return feed_pb2.Content(inline_crc32=1).SerializeToString()
+    return stored or b""
 
 
 def parse_block(raw: bytes) -> feed_pb2.SnapshotBlock:

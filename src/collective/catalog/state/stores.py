@@ -9,11 +9,12 @@ from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.entries.entry import ParsedEntry, decrypt_part, epoch_start_of, parse_entry
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.reader import read_key
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.validation import check_layout
 from collective.catalog.tree.inode_tables import InodeTables, make_root
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
-from collective.core.errors import Refused
+from collective.core.errors import Misconfigured, Refused
 from collective.wire import feed_pb2
 
 APPLIED_BEFORE = "applied before"
@@ -209,8 +210,10 @@ def open_entry(
     raised, and nothing is signed. `applied`: the tree on which this home has tried the entry's operations, so that they
     need not be applied again.
     """
-    key = database.value("SELECT key FROM keys WHERE name = ?", entry.header.key_name)
-    if entry.encrypted_part and key is None:
+    key = read_key(database, entry.header.key_name) or b""
+    if entry.encrypted_part and not key:
+        if is_new:
+            raise Misconfigured("the DataStore's key is missing here")
         return False
     # whatever a store's first entry says, its tree begins: nothing could be listed around one without a root
     if not database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, ROOT_NUMBER):

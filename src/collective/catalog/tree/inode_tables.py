@@ -210,7 +210,7 @@ class InodeTables:
         may_have_xattrs = bool(self._xattrs.get(number)) or self._has_stored_xattrs(number)
         is_unfinished = stat.S_ISREG(row.mode) and row.provisional and row.size_bytes > 0
         if stat.S_IFMT(row.mode) in _RESTORABLE and not is_unfinished:
-            content = feed_pb2.Content.FromString(row.content or b"")
+            content = self._database.decode(feed_pb2.Content, row.content)
             content.removed.CopyFrom(feed_pb2.InodeAttributes(mode=row.mode, uid=row.uid, gid=row.gid))
             content.removed.symlink_target = row.symlink_target or b""
             if may_have_xattrs:

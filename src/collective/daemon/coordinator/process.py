@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 from collective.catalog import Catalog
+from collective.catalog.database.damage import forget_damage
 from collective.core.clock import Clock
 from collective.core.disk_threads import ElasticPool
 from collective.core.errors import Misconfigured
@@ -57,6 +58,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
         adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
+        forget_damage(home.database)
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
