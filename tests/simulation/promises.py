@@ -7,6 +7,7 @@ queued row): only a database that is set back or lost may take the last one away
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -17,11 +18,12 @@ from collective.catalog.commit.batch import committed_at
 from collective.wire import feed_pb2
 
 __all__ = ["Promise", "Promises", "content_of"]
+CHECKSUM_BYTES = 5  # with its tag; the attributes of a removed file stand before it
 
 
 def content_of(data: bytes) -> bytes:
     """As it stands in the tables."""
-    return feed_pb2.Content(size_bytes=len(data), inline=data).SerializeToString()
+    return feed_pb2.Content(size_bytes=len(data), inline=data, inline_crc32=zlib.crc32(data)).SerializeToString()
 
 
 @dataclass
@@ -47,8 +49,9 @@ class Promise:
         """In how many files, or earlier contents of files, it is."""
         (count,) = catalog.database.rows(
             "SELECT (SELECT count(*) FROM inodes WHERE content = ?1)"
-            " + (SELECT count(*) FROM history WHERE substr(content, 1, length(?1)) = ?1)",  # + what was removed with it
+            " + (SELECT count(*) FROM history WHERE substr(content, 1, length(?2)) = ?2)",  # + what was removed with it
             self.content,
+            self.content[:-CHECKSUM_BYTES],
         )[0]
         assert isinstance(count, int)
         return count

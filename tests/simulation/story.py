@@ -287,7 +287,7 @@ class Story:
         change = operation.WhichOneof("change")
         if change not in ("create", "set_content") or not getattr(operation, change).content.inline:
             return None
-        content = getattr(operation, change).content.SerializeToString()
+        content = content_of(getattr(operation, change).content.inline)
         return Promise(self.street.homes[owner], home, content, operation.id, replaces=seen)
 
     def _remove(self) -> None:
