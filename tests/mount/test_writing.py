@@ -1487,7 +1487,7 @@ async def test_a_mount_runs_and_starts_while_the_key_of_a_changed_datastore_is_m
     await mount.files.write(opened.handle, 0, b"new")
     await mount.files.set_attributes(node.ino, AttributeChange(mode=0o600))
     shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
-    with patch.object(home.names, "store_key", return_value=None):
+    with patch.multiple(home.names, store_key=lambda name: None, has_store_key=lambda name: False):
         datastores.create_datastore(home.coordinator.catalog.writer, b"/other", feed_pb2.MEDIA, 1, {})
         assert not home.names.store(node.store_id).readable
         assert (await home.mount()).writing.unsent(1)

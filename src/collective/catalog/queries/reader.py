@@ -216,7 +216,7 @@ class Reader:
                     key_name=definition.key_name,
                     inode_prefix=free_prefix(definition.inode_prefix, prefixes),
                     metadata=dict(definition.metadata),
-                    readable=number is not None and self.database.has(_KEY, definition.key_name),
+                    readable=number is not None and self.has_store_key(definition.key_name),
                     store_number=number or 0,
                     limits=limits_of(definition),
                     adopts=definition.adopts,
@@ -400,6 +400,10 @@ class Reader:
     def store_key(self, key_name: bytes) -> bytes | None:
         """A DataStore key by its name, None when this home does not hold it. Raises: as `read_key`."""
         return read_key(self.database, key_name)
+
+    def has_store_key(self, key_name: bytes) -> bool:
+        """Also true of a damaged one: names stay readable."""
+        return self.database.has(_KEY, key_name)
 
     def keys_of(self, store_id: bytes) -> dict[bytes, bytes]:
         """The keys of a DataStore that this home holds, by name. Raises: as `read_key`."""
