@@ -68,7 +68,7 @@ async def test_the_buffer_of_a_cancelled_caller_is_freed_without_the_garbage_col
         loop.call_soon(work.set_result, None)
         with pytest.raises(asyncio.CancelledError):
             await upload()
-        await loop.run_in_executor(None, int)  # the step that threw the error refers to it
+        await asyncio.create_task(asyncio.sleep(0))  # the step that threw the error refers to it
         assert buffers[0]() is None
     finally:
         gc.enable()

@@ -62,7 +62,8 @@ _LOST_IF = (
     " UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
     " CROSS JOIN stated_copies g INDEXED BY stated_copies_lost"
     " ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1"
-    " AND EXISTS (SELECT 1 FROM missing_copies WHERE domain = ?1 AND feed_id = o.feed_id)) l"  # none after a purge
+    # None after a purge. Recent versions of SQLite would turn an EXISTS into the innermost join.
+    " AND (SELECT 1 FROM missing_copies WHERE domain = ?1 AND feed_id = o.feed_id)) l"
     " CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
 )

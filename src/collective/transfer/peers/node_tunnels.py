@@ -22,6 +22,7 @@ from collective.net.tls import handshake_error, keep_socket_alive
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import lane_pb2
 
+TCP_NOTSENT_LOWAT = 25  # Linux; a Python that was built with old headers lacks the name
 CALL_SECONDS = 5.0
 EMBEDDED_NODE = "node-01@"  # the only one for which earlier releases dial back
 
@@ -71,6 +72,6 @@ async def _open(coordinators: PeerCalls, member: str, node_address: str) -> sock
         opened = await connector.open(coordinator, f"{LOCAL_PROXY}/data")
     with closing_on_error(opened):
         keep_socket_alive(opened)
-        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PACED_BUFFER_BYTES)
+        opened.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, PACED_BUFFER_BYTES)
         await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))
     return opened
