@@ -1,7 +1,6 @@
 """Dials by host name while DNS or one address family fails. In virtual time."""
 
 import asyncio
-import math
 import socket
 from unittest.mock import Mock
 
@@ -28,7 +27,7 @@ def dns(monkeypatch):
     server = Mock(answer=[FOUR], seconds=0.01)
 
     async def getaddrinfo(loop, host, port, **settings):
-        await asyncio.sleep(min(server.seconds, 1e6))
+        await asyncio.sleep(server.seconds)
         if isinstance(server.answer, Exception):
             raise server.answer
         return [socket.getaddrinfo(one, port, type=socket.SOCK_STREAM)[0] for one in server.answer]
@@ -92,11 +91,11 @@ def test_other_processes_use_what_the_coordinator_found(dns, run, monkeypatch, t
 
 @pytest.fixture
 def dial(federation, clock, run, monkeypatch):
-    """Dials alice by name, and returns the address that won. TCP connects everywhere; TLS stalls over IPv6."""
-    shaken = []
+    """Dials alice by name, and returns the address that won. TCP connects everywhere; TLS stalls at `dead`."""
+    shaken, alice = [], federation.address("alice", "coord")
 
     async def handshake(loop, make, sock, **settings):
-        await asyncio.sleep(1e6 if SIX in sock.place else 0.1)
+        await asyncio.sleep(1e6 if dial.dead in sock.place else 0.1)
         shaken.append(sock.place)
 
     monkeypatch.setattr(dial_module, "HOST_NAMES", HostNames())
@@ -104,7 +103,8 @@ def dial(federation, clock, run, monkeypatch):
     monkeypatch.setattr(DataConnection, "greeted", lambda _: asyncio.sleep(0))
     paths = PathTable(clock, connector=Mock(open=lambda peer, place: asyncio.sleep(0.01, Mock(place=place))))
     dialer = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), paths, clock)
-    return lambda: run(dialer(federation.address("alice", "coord"), f"{NAME}:8001")) and shaken[-1]
+    dial = Mock(dead=SIX, side_effect=lambda: run(dialer(alice, f"{NAME}:8001")) and shaken[-1])
+    return dial
 
 
 def test_a_family_that_loses_large_packets_loses_the_race(dns, dial):
@@ -112,11 +112,19 @@ def test_a_family_that_loses_large_packets_loses_the_race(dns, dial):
     assert dial() == f"{FOUR}:8001"
 
 
-def test_a_failed_dial_says_where_it_stopped(dns, dial, monkeypatch):
-    dns.seconds = math.inf
+def test_a_late_answer_with_a_new_address_is_dialled_at_once(dns, dial):
+    dns.answer = ["192.0.2.9"]
+    dial()
+    dns.answer, dns.seconds, dial.dead = [FOUR], 3 * FRESH_SECONDS, "192.0.2.9"
+    assert dial() == f"{FOUR}:8001"
+
+
+def test_a_failed_dial_says_where_it_stopped(dns, dial, run, monkeypatch):
+    dns.seconds = 60
     with pytest.raises(Unreachable, match="DNS gives no answer"):
         dial()
     dns.seconds, dns.answer = 0.01, NO_SUCH_NAME
+    run(asyncio.sleep(60))
     with pytest.raises(Unreachable, match="check its spelling"):
         dial()
     dns.answer = [SIX]

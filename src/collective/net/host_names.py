@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import chain, zip_longest
 
 from collective.core.bounded_map import BoundedMap
@@ -20,6 +21,7 @@ MAX_NAMES = 256
 ANY_PORT = 1
 
 Answers = Mapping[str, list[str]]
+_Key = tuple[asyncio.AbstractEventLoop, str]
 
 
 class NoIpv6Route(OSError):
@@ -33,23 +35,28 @@ class HostNames:
         self.saved: Callable[[], Answers] = dict
         self.save: Callable[[Answers], object] = lambda answers: None
         self._answers = BoundedMap[str, list[str]](MAX_NAMES)
-        self._lookups: set[asyncio.Task[list[str]]] = set()
+        self._lookups: dict[_Key, asyncio.Task[list[str]]] = {}  # under way
 
     async def addresses(self, host: str) -> list[str]:
         """The numeric addresses of a host, both families in turn. Raises: OSError."""
         if numeric_address(host) is not None:
             return ["127.0.0.1" if host in EVERYWHERE else host]  # the kernel takes `::` for ::1, which may be off
-        lookup = asyncio.create_task(self._look_up(host))  # it outlives this call: a late answer serves the next
-        self._lookups.add(lookup)
-        lookup.add_done_callback(self._ended)
+        if (lookup := self.under_way(host)) is None:
+            key = asyncio.get_running_loop(), host
+            lookup = self._lookups[key] = asyncio.create_task(self._look_up(host))  # a late answer serves the next call
+            lookup.add_done_callback(partial(self._ended, key))
         await asyncio.wait([lookup], timeout=FRESH_SECONDS)
         found: list[str] = []
         if not lookup.done() or is_unanswered(lookup.exception()):
             found = self._answers.get(host) or self.saved().get(host, [])
-        found = found or await asyncio.shield(lookup)
+        found = found or await result_of(lookup)
         if all(":" in address and own_address_towards(address, ANY_PORT) is None for address in found):
             raise NoIpv6Route
         return found
+
+    def under_way(self, host: str) -> asyncio.Task[list[str]] | None:
+        """The lookup that `addresses` did not wait for. Others share it, so it must not be cancelled."""
+        return self._lookups.get((asyncio.get_running_loop(), host))
 
     async def _look_up(self, host: str) -> list[str]:
         by_family: dict[int, list[str]] = {}
@@ -62,10 +69,16 @@ class HostNames:
             self.save(dict([*{**self.saved(), **self._answers}.items()][-MAX_NAMES:]))
         return found
 
-    def _ended(self, lookup: asyncio.Task[list[str]]) -> None:
-        self._lookups.discard(lookup)
+    def _ended(self, key: _Key, lookup: asyncio.Task[list[str]]) -> None:
+        del self._lookups[key]
         if not lookup.cancelled():
             lookup.exception()  # its caller may be gone
+
+
+async def result_of(lookup: asyncio.Task[list[str]]) -> list[str]:
+    """Await a lookup without cancelling it. `asyncio.shield` logs its later failure, since Python 3.14."""
+    await asyncio.wait([lookup])
+    return lookup.result()
 
 
 def is_unanswered(error: BaseException | None) -> bool:

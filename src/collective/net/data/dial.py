@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from typing import Any
 
 from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
@@ -19,7 +20,7 @@ from collective.net.data.connection import ConnectionContext, DataConnection
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import join_host_port, numeric_address, parse_host_port
-from collective.net.host_names import HOST_NAMES, is_unanswered
+from collective.net.host_names import HOST_NAMES, is_unanswered, result_of
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import PathTable, host_of
 from collective.net.racing import first_to_succeed
@@ -88,6 +89,16 @@ class Dialer:
         def give_up(connection: DataConnection) -> None:
             connection.abort(Unreachable(f"{who} was given up"))
 
+        def attempts_at(addresses: Iterable[str]) -> list[Callable[[], Coroutine[Any, Any, DataConnection]]]:
+            return [partial(connect, join_host_port(one, port)) for one in addresses]
+
+        async def connect_if_moved(lookup: asyncio.Task[list[str]], tried: list[str]) -> DataConnection:
+            async with asyncio.timeout(seconds):
+                new = [one for one in await result_of(lookup) if one not in tried]
+            if not new:
+                raise Unreachable(f"{who} has no other address")
+            return await first_to_succeed(attempts_at(new), give_up)
+
         try:
             ways.stalls.pop(host_of(place), None)
             if indirect_kind(place) or numeric_address(host):
@@ -95,9 +106,11 @@ class Dialer:
             else:  # whole handshakes race: over one family TCP may connect, and large packets get lost
                 ways.stalls[host_of(place)] = dns_silence(who)
                 async with asyncio.timeout(seconds):
-                    targets = [join_host_port(one, port) for one in await HOST_NAMES.addresses(host)]
+                    attempts = attempts_at(known := await HOST_NAMES.addresses(host))
                 ways.stalls.pop(host_of(place), None)
-                connection = await first_to_succeed([partial(connect, target) for target in targets], give_up)
+                if lookup := HOST_NAMES.under_way(host):
+                    attempts.append(partial(connect_if_moved, lookup, known))
+                connection = await first_to_succeed(attempts, give_up)
         except (OSError, Unreachable, Refused) as error:  # OSError: also errors of TLS, and timeouts
             ways.failed(place)
             # uvloop ends a handshake that takes too long with ConnectionAbortedError
