@@ -19,6 +19,7 @@ from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
+from collective.catalog.snapshots.kept import hosted_copies, kept_snapshots
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.chunks import encrypt_key_page, page_name
 from collective.chunks.index import ChunkIndex
@@ -105,6 +106,24 @@ async def test_a_reader_keeps_entries_for_the_trash(homes: Homes, is_followed: b
         homes.federation.sync()
     await homes.tick(now if is_followed else now + 3601)
     assert homes.bob.reader.feed(store).dropped_seq == base
+
+
+@pytest.mark.parametrize("snapshots", [1, 2])
+async def test_an_owner_that_keeps_entries_knows_that_a_host_needs_the_snapshot(homes: Homes, snapshots: int) -> None:
+    store, now = homes.create(b"/media", keep_seconds=3600), homes.federation.clock.wall()
+    owner = SnapshotTaker(homes.alice, Mock(), Mock(), Mock(), Mock(), Mock(), homes.folder)
+    for _ in range(snapshots):
+        homes.alice.writer.member_responses.heads[BOB, store] = homes.snapshot(store, BOB, ALICE)
+        homes.federation.sync()
+        await homes.tick(now)
+        await owner.tick(now)
+    assert homes.alice.reader.feed(store).dropped_seq < homes.bob.reader.feed(store).dropped_seq
+    assert hosted_copies(homes.alice.reader, store, {BOB}) == 1
+    newest = kept_snapshots(homes.alice.reader, store)[-1]
+    holdings.lose(homes.bob.writer, [(store, version) for version in newest.holders])
+    homes.federation.sync()
+    await owner.tick(now)
+    assert hosted_copies(homes.alice.reader, store, {BOB}) == 0
 
 
 async def test_a_host_that_lost_read_does_not_ask_for_the_tree(homes: Homes) -> None:

@@ -7,6 +7,9 @@ from dataclasses import dataclass
 
 from collective.catalog.queries.reader import Reader
 
+# the noted snapshot, or a later one in its place; none after a rollback to before it
+_BASE_FROM = "SELECT min(base_seq) FROM snapshots WHERE feed = ?1 AND base_seq >= ?2 AND ?2 > 0"
+
 
 @dataclass(frozen=True)
 class Snapshot:
@@ -47,15 +50,23 @@ def kept_snapshots(reader: Reader, store_id: bytes, least_base_seq: int = 0) -> 
     ]
 
 
+def dropped_key(store_id: bytes) -> str:
+    """The key in the table `meta` of the base up to which hosts may have dropped entries that are still here."""
+    return f"dropped:{store_id.hex()}"
+
+
 def hosted_copies(reader: Reader, store_id: bytes, members: Set[str], *, as_offered: bool = False) -> int | None:
-    """How many of these members, without the owner, hold a snapshot that covers the entries dropped here. None if no
+    """How many of these members, without the owner, hold a snapshot that covers the entries dropped so far. None if no
     entries are dropped: a recovery then needs no snapshot. `as_offered`: members on earlier releases count only for the
     newest snapshot, the only one that they offer."""
     feed = reader.feed(store_id)
-    if feed is None or not feed.dropped_seq:
+    if feed is None:
+        return None
+    noted = reader.database.meta(dropped_key(store_id))
+    if not (dropped_seq := max(feed.dropped_seq, reader.database.value(_BASE_FROM, feed.id, noted) or 0)):
         return None
     hosts, most = members - {feed.owner}, 0
-    for snapshot in reversed(kept_snapshots(reader, store_id, feed.dropped_seq)):
+    for snapshot in reversed(kept_snapshots(reader, store_id, dropped_seq)):
         most = max(most, min(len(hosts & holders) for holders in snapshot.holders.values()))
         if as_offered:
             hosts -= {domain for domain, member in reader.active_members().items() if not member.is_current}

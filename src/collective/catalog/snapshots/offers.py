@@ -92,11 +92,12 @@ def is_readable(writer: FeedWriter, offer: OfferedSnapshot, now: float) -> bool:
     return writer.reader.store_key(offer.key_name) is not None and writer.reader.may_read_here(offer.store_id, now)
 
 
-def droppable(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
+def droppable(writer: FeedWriter, now: float, *, at_hosts: bool = False) -> list[OfferedSnapshot]:
     """Snapshots whose older entries may go here: both versions held at the copy target, every follower past the base.
 
     The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`). Only entries
-    record renames and removed hard links, so a reader keeps those of a feed's last snapshot as long as removed files.
+    record renames and removed hard links, so a reader keeps those of a feed's last snapshot as long as removed files;
+    `at_hosts` asks without that delay.
     """
     reader, found = writer.reader, dict[bytes, OfferedSnapshot]()
     query = "SELECT DISTINCT f.feed_id FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE s.base_seq > f.dropped_seq"
@@ -105,7 +106,7 @@ def droppable(writer: FeedWriter, now: float) -> list[OfferedSnapshot]:
         if feed is None or feed.forked or writer.is_unverified(store.feed_id):
             continue
         snapshots = kept_snapshots(reader, store.feed_id, feed.dropped_seq + 1)
-        if feed.opened_seq and snapshots and (last := snapshots[-1].entry):
+        if feed.opened_seq and not at_hosts and snapshots and (last := snapshots[-1].entry):
             made_at = parse_entry(last).header.wall_milliseconds / 1000
             if store.limits.keep_seconds and now < made_at + store.limits.keep_seconds:
                 snapshots.pop()

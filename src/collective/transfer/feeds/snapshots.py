@@ -29,6 +29,7 @@ from collective.catalog import (
 from collective.catalog.feeds.missing_snapshots import note_offered
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
+from collective.catalog.snapshots.kept import dropped_key
 from collective.catalog.state import snapshot_blocks
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import decrypt_key_page, page_name
@@ -207,6 +208,10 @@ class SnapshotTaker:
         """
         while await self.catalog.change(maintenance.sweep):
             continue
+        database = self.catalog.database
+        for offer in offers.droppable(self.catalog.writer, wall, at_hosts=True):
+            if (database.meta(key := dropped_key(offer.store_id)) or 0) < offer.base.seq:
+                await self.catalog.write(partial(database.set_meta, key, offer.base.seq))
         errors = []
         for due, work in ((offers.unopened_offers, self._open), (offers.droppable, self._drop)):
             for offer in due(self.catalog.writer, wall):
