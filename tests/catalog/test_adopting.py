@@ -35,7 +35,7 @@ from collective.catalog.rights import Revocation, revoke
 from collective.catalog.snapshots.create import fold, point_to
 from collective.catalog.state.stores import note_joined
 from collective.chunks.index import ChunkIndex
-from collective.core.errors import Conflict, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.health.history import HealthHistory
 from collective.health.space import removed_member_notes
 from collective.health.store_safety import assess
@@ -644,3 +644,15 @@ def test_a_removed_folder_comes_back_only_for_what_is_still_to_come(world: World
     notes = {"filled": [], "unfilled": [b"/media/films/deep/note"], "moved out": [b"/media/d/note"]}
     assert [path for path in tree_of(world.carol) if path.endswith((b"note", b"list"))] == notes[state]
     assert bool(world.carol.reader.tree.find(b"/media/films")) == (state == "unfilled")
+
+
+def test_a_damaged_file_is_not_signed_anew(world: World) -> None:
+    tree = world.bob.reader.tree
+    intact = tree.content(tree.resolve(b"/media/films/list")).data
+    for raw in world.bob.database.column("SELECT content FROM inodes WHERE instr(content, ?)", intact):
+        world.bob.database.execute(
+            "UPDATE inodes SET content = ? WHERE content = ?", raw.replace(intact, intact[::-1]), raw
+        )
+    world.remove_alice()
+    with pytest.raises(Corrupt, match="list is damaged"):
+        world.adopt(world.bob)

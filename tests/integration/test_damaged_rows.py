@@ -6,6 +6,7 @@ import errno
 import os
 import sqlite3
 from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,14 @@ def test_commands_refuse_the_content_and_replace_it(alice: Home, original: Path,
     assert alice.ok("get", "/media/notes/a", "-").out == TEXT.decode()
     alice.ok("rm", "/media/notes/b")
     assert "damaged" in alice.run("trash", "restore", "/media/notes/b").err
+
+
+def test_a_folder_is_restored_without_its_damaged_files(alice: Home) -> None:
+    before = datetime.now().isoformat(" ")
+    alice.ok("rm", "-r", "/media/notes")
+    assert "3 files not replaced" in alice.ok("restore", "/media/notes", "--at", before, "--as", "/media/then").err
+    assert "b is damaged" in alice.ok("trash", "restore", "/media/notes").err
+    assert alice.ok("ls", "/media/notes").out.split() == alice.ok("ls", "/media/then").out.split() == ["z"]
 
 
 def test_a_mount_refuses_the_content_and_replaces_it(alice: Home, tmp_path: Path) -> None:

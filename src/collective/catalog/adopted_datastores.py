@@ -22,7 +22,7 @@ from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_no_rights_leak
 from collective.catalog.holdings import lose
-from collective.catalog.models import DataStore, path_text
+from collective.catalog.models import DataStore, is_damaged, path_text
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.recovery.missing_pages import want_pages
@@ -32,7 +32,7 @@ from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.clustered_ids import new_operation_id
-from collective.core.errors import Conflict, Misconfigured, Refused
+from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
@@ -314,6 +314,9 @@ class TreeCopier:
         )
         if stored is not None:
             create.content.CopyFrom(feed_pb2.Content.FromString(stored))
+            if is_damaged(create.content):  # signed anew, it would replace the intact copies at other homes
+                hint = "let another member adopt it, or rebuild the database first (the manual: A broken database)"
+                raise Corrupt(f"the file {path_text(name)} is damaged in this home's database", hint)
             self._copy_layout(create.content.version_id)
         self._add(creator, actor, ctime_ns, create=create)
         self._bring_xattrs(number, new_number, creator, ctime_ns)

@@ -163,7 +163,7 @@ def leading_folder(ino: int) -> Node:
 class Inline(NamedTuple):
     """Content that lives in the row itself. `failed_crc32`: the checksum that `stored` should have, if it does not.
 
-    A damaged file can still be removed and replaced, so only `data` fails.
+    Only `data` fails, so that the owner's home can still remove or replace a damaged file.
     """
 
     stored: bytes
@@ -212,7 +212,8 @@ class VersionReference:
 
 def is_damaged(content: feed_pb2.Content) -> bool:
     """Whether an inline content differs from its checksum. Rows that earlier releases wrote have none."""
-    return content.HasField("inline_crc32") and content.inline_crc32 != zlib.crc32(content.inline)
+    has_checksum = content.HasField("inline_crc32") and not content.version_id
+    return has_checksum and content.inline_crc32 != zlib.crc32(content.inline)
 
 
 def content_in(store_id: bytes, content: feed_pb2.Content | None) -> Inline | VersionReference:

@@ -29,6 +29,7 @@ from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 DIRECTORY_MODE = stat.S_IFDIR | 0o755
+MOST_NOTES = 100
 PAGE_NAMES = 256  # planned in one go: 20 to 60 ms, during which no other request changes the catalogue
 MAX_NUMBERS_TAKEN = 256
 
@@ -114,6 +115,12 @@ class Planner:
         self.changes.append(submitted := submit_pb2.StagedOperation(operation=operation))
         self.content_bytes += content_of(operation).size_bytes
         return submitted
+
+    def note(self, text: str) -> None:
+        """Tell the user something beside the result."""
+        self.report = self.report or control_pb2.RestoreReport()
+        if len(self.report.notes) < MOST_NOTES and text not in self.report.notes:
+            self.report.notes.append(text)
 
     def number(self) -> int:
         """An inode number that is not in use. Raises: Unreachable when only the owner has more."""

@@ -15,7 +15,7 @@ from shlex import quote
 from typing import Any, NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node, folder_entries
+from collective.catalog.models import DataStore, Node, folder_entries, is_damaged, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.past_tree import PastTree, had_children, inodes_at, inodes_named, last_attributes
@@ -217,7 +217,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         yield from restore.bring_tree(top, place)
         if len(plan.changes) > planned:
             if top[0].is_directory and may_lack_links(plan, first.change):
-                plan.report = control_pb2.RestoreReport(notes=[UNKNOWN_LINKS])
+                plan.note(UNKNOWN_LINKS)
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
             yield from bring_second_names(plan, span, restore.brought, since_ns=since_ns, elsewhere=elsewhere)
             if committed_mode(writer, plan.store, start) is not None:  # it may have lost hard links afterwards
@@ -265,7 +265,7 @@ class _Restore:
             yield
         with self._plan.writer.database.change():
             parent = self._plan.restored_directory(names[:-1])
-            number = self._bring(top, parent, names[-1]) if names else ROOT_NUMBER
+            number = self._bring(top, parent, names[-1], is_top=True) if names else ROOT_NUMBER
         waiting = [(top[0], number)] if number and top[0].is_directory else []
         seen: set[int] = set()
         while waiting:
@@ -304,7 +304,7 @@ class _Restore:
                 yield name, (node, content)
         yield from ((name, find_kept(self._plan, number)) for name, number, change in rows if change <= self._copied_at)
 
-    def _bring(self, kept: Kept, parent: int, name: bytes) -> int:
+    def _bring(self, kept: Kept, parent: int, name: bytes, *, is_top: bool = False) -> int:
         """Restore an inode under a name, unless that is taken. Returns the number to restore its children into; 0:
         none."""
         plan, (node, content) = self._plan, kept
@@ -316,6 +316,9 @@ class _Restore:
             return existing.number if existing.is_directory and existing.store_id == plan.store.feed_id else 0
         if not node.is_directory and (content is None or node.number in self.brought):
             plan.link(self.brought.get(node.number) or node.number, parent, name)
+            return 0
+        if content is not None and is_damaged(content) and not is_top:
+            plan.note(f"{path_text(name)} is damaged in this home's database, and was left out")
             return 0
         number = self.brought[node.number] = copy_node(plan, node, parent, name, content)
         if node.is_directory:

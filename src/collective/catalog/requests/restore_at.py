@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from collective.catalog.commit.outbox import WAITING
-from collective.catalog.models import Node, folder_entries
+from collective.catalog.models import Node, folder_entries, is_damaged
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
@@ -119,7 +119,7 @@ class _Restore:
                         waiting.append(self._children(names, then, now))
         if self._without_holder:
             files, first = format_count(len(self._without_holder), "file"), self._plan.shown(self._without_holder[0])
-            self.report.notes.append(f"{files} not replaced, such as {first}: no home holds the content of that time")
+            self.report.notes.append(f"{files} not replaced, such as {first}: that content is lost or damaged")
 
     def _remove_later(self, names: list[bytes], now: Node) -> Generator[None, None, bool]:
         """Count what was added since. Returns whether it is removed."""
@@ -145,12 +145,17 @@ class _Restore:
     def _collect(self, pair: _Pair, then: Node) -> None:
         now = pair.now
         is_replacing = now is not None and now.version_id != then.version_id
-        if is_replacing and is_lost(self._plan.writer.reader, self._plan.store.feed_id, then.version_id):
+        is_gone = is_replacing and is_lost(self._plan.writer.reader, self._plan.store.feed_id, then.version_id)
+        if is_gone or self._is_damaged(then):
             self._without_holder.extend([pair.names])
         elif _has_links(then) and (now is None or now.number != then.number):
             self._missing_links.extend([pair])
         elif now is None or _has_links(then) or _has_links(now) or not self._is_unchanged(then, now):
             self._pairs.extend([pair])
+
+    def _is_damaged(self, then: Node) -> bool:
+        is_inline = stat.S_ISREG(then.mode) and then.size_bytes and not then.version_id
+        return bool(is_inline) and is_damaged(self.past.content(then).to_content())
 
     def bring_back(self) -> Iterator[None]:
         for count, (names, then, now) in enumerate(chain(self._pairs, self._missing_links)):

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Container, Generator, Iterator, Set
 
 from collective.catalog.entries.entry import parse_entry
-from collective.catalog.models import Node
+from collective.catalog.models import Node, is_damaged
 from collective.catalog.queries.past_tree import PastTree, inodes_at
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
@@ -125,7 +125,7 @@ def _bring_name(plan: Planner, number: int, parent: int, name: bytes, brought: P
     node, content = find_kept(plan, number) or (None, None)
     if number in brought or (node and content is None):
         plan.link(brought.get(number) or number, parent, name)
-    elif node:
+    elif node and content is not None and not is_damaged(content):
         brought[number] = copy_node(plan, node, parent, name, content)
 
 
