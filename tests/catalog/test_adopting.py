@@ -510,7 +510,7 @@ async def test_a_purge_warns_of_last_copies_that_are_pinned_or_given_up(world: W
 
 def test_the_search_for_lost_copies_does_not_read_the_purged_ones(world: World) -> None:
     """`status`, repair and each statement make it."""
-    films = put_versions(world.alice, world.old.feed_id, 100, [ALICE, CAROL])
+    films = put_versions(world.alice, world.old.feed_id, 200, [ALICE, CAROL])
     world.federation.sync()
     holdings.hold(world.carol.writer, world.old.feed_id, films)
     world.remove_alice()
