@@ -1314,6 +1314,7 @@ async def test_nobody_waits_long_for_a_host_without_room(world: World, count: in
     put_versions(alice, store_id, 1, [ALICE])
     alice.notifier.notify()
     assert (await waiting).reason == f"there is no room for it at {BOB}"
+    assert (await asyncio.wait_for(service.await_level(request), 3)).reason, "the next caller does not wait again"
     world.pledge_bytes = 1 << 30
     await world.rounds(maker, 8)
     assert not maker.full_for(version)

@@ -31,6 +31,8 @@ LEVEL_LOCAL, LEVEL_TWO = "local", "two"
 MOUNT_SECONDS = 8.0  # a mount's upload waits so long for the nodes; its call to this coordinator times out at 10
 LOOK_SECONDS = 5.0  # how often a waiting caller's level is looked at without a notification
 FULL_HOST_SECONDS = 4.0  # for a full host to free space by deletion; it gets four offers meanwhile
+STAYS_FULL_SECONDS = 60.0  # then it gets that time again: else each fsync of a backup would wait for it
+REFUSAL_SECONDS = 0.05
 
 
 @dataclass
@@ -46,6 +48,7 @@ class UploadService:
     lacks_aes: bool = False
     copy_waiters: Waiters = field(default_factory=Waiters)
     full_for: Callable[[bytes], Set[str]] = lambda version_id: frozenset()  # members that refuse it for lack of space
+    _full_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
 
     async def begin(self, store: DataStore, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
         """Everything the process that holds the plain bytes needs to encrypt and send them.
@@ -116,7 +119,7 @@ class UploadService:
             waited_seconds = self.catalog.clock.monotonic() - began
             left = request.timeout_milliseconds / 1000 - waited_seconds
             reason = "" if level == request.level else "no second member has said yet that it holds it"
-            full = self.full_for(request.version_id) if reason and waited_seconds >= FULL_HOST_SECONDS else frozenset()
+            full = self._full_hosts(request.version_id, waited_seconds) if reason else frozenset()
             if reason and request.unless_away and not self._expected(request, full) - self.away - unreadable:
                 left, reason = 0.0, "no other home that is to hold it answers and has room"
             if full:
@@ -135,8 +138,20 @@ class UploadService:
                     safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions, silent)
                     reply.more_reached = sum(1 for _ in takewhile(safe.__contains__, request.more_versions))
                 return reply
-            with self.copy_waiters:
-                await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
+            with self.copy_waiters:  # a refusal changes nothing in the catalogue, so it is polled for
+                seconds = REFUSAL_SECONDS if self._lately_full() else LOOK_SECONDS
+                await self.catalog.notifier.wait_past(counter, min(left, seconds))
+
+    def _full_hosts(self, version_id: bytes, waited_seconds: float) -> Set[str]:
+        """The members that have no space for a version, and have had time to free some: now, or for an earlier one."""
+        full = self.full_for(version_id)
+        if waited_seconds >= FULL_HOST_SECONDS:
+            self._full_at.update(dict.fromkeys(full, self.catalog.clock.monotonic()))
+        return full & self._lately_full()
+
+    def _lately_full(self) -> set[str]:
+        now = self.catalog.clock.monotonic()
+        return {member for member, at in self._full_at.items() if now - at < STAYS_FULL_SECONDS}
 
     def _expected(self, request: control_pb2.AwaitLevelRequest, full: Set[str]) -> Set[str]:
         """The other members that are to hold the version or entry. This includes hosts with free space if `Rebalancer`
