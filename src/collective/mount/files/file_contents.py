@@ -114,7 +114,9 @@ class FileContents:
                 await self._wait_for_zeros_space(node, offset, end)
             file = self._begin(node)
             file.zeros_bytes += len(data)
-            self._extend(file, file.size_bytes + len(data) if is_append else end)
+            end = file.size_bytes + len(data) if is_append else end
+            file.appended_zeros_bytes += max(0, end - file.size_bytes)
+            self._extend(file, end)
         else:
             if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):
                 async with self._keeping_lease(node):  # once begun, it would hold up a recall and keep its old base
@@ -139,7 +141,8 @@ class FileContents:
             file = self._dirty.get(node.ino)
             if file is None:
                 return end - base_size(self._base(node)) if node.link_count else 0
-            return 0 if file.unowned else end - base_size(file.base) - file.chunks.changed_bytes
+            zeros_bytes = file.appended_zeros_bytes + end - file.size_bytes  # without gaps that were left before
+            return 0 if file.unowned else min(zeros_bytes, end - base_size(file.base) - file.chunks.changed_bytes)
 
         if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
             await self.write_back.wait_for_node_space(more)

@@ -24,12 +24,14 @@ import stat
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from collective.catalog.models import NO_CONTENT, Inline, Node, VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.core.layout import MAX_CHUNK_SIZE_BYTES, SEGMENT_BYTES
 from collective.core.tasks import Tasks
 from collective.mount.files.file_contents import FileContents
 from collective.mount.files.growth import Growth
@@ -53,6 +55,7 @@ PAGE_BYTES = 4096
 WRITING_FLAGS = (os.O_WRONLY, os.O_RDWR)
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Flags of fallocate(2); the kernel refuses others itself. Source: linux/falloc.h."""
+PROBE_SECONDS = 2.0  # to learn whether a range has zeros already
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
 REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
@@ -515,15 +518,40 @@ class OpenFiles:
                 zeros_end = min(end, (await self._leased(node)).size_bytes)
                 if zeros_end - start > MOST_ZEROED_BYTES:
                     raise OSError(errno.EOPNOTSUPP, "so many zeros would have to be written")
-                for at in range(start, zeros_end, ZEROED_BYTES):
-                    zeros = bytes(min(ZEROED_BYTES, zeros_end - at))
-                    await written.write(await self._leased(node), at, zeros)
-                    await asyncio.sleep(0)  # `fstrim` on a disk image would hold up other programs for a second
+                if start < zeros_end:
+                    await self._zero(written, node, start, zeros_end)
             if not mode & PUNCH_HOLE:
                 node, keep_size = await self._leased(node), bool(mode & KEEP_SIZE)
                 await written.reserve(node, start, end, keep_size=keep_size)
                 if end > node.size_bytes and not keep_size:
                     self.ends.cut(node.ino, end)
+
+    async def _zero(self, written: FileContents, node: Node, start: int, end: int) -> None:
+        """Write zeros, except over a sparse file's holes: they would take space in the journal, and count as new chunks
+        until they are sent. Of a chunk with data only the first piece is read."""
+        probe_from = start if (self._dirty(node.ino) or node).hole_bytes else end
+        for at, up_to in pairwise([start, *range(start - start % ZEROED_BYTES + ZEROED_BYTES, end, ZEROED_BYTES), end]):
+            zeros = bytes(up_to - at)
+            await asyncio.sleep(0)  # `fstrim` on a disk image would hold up other programs for a second
+            if at >= probe_from:
+                try:
+                    async with asyncio.timeout(PROBE_SECONDS):
+                        if await self._holds(node.ino, at, zeros):
+                            continue
+                    probe_from = at - at % MAX_CHUNK_SIZE_BYTES + MAX_CHUNK_SIZE_BYTES
+                except (CollectiveError, TimeoutError):  # its holders are away or slow
+                    probe_from = end
+            await written.write(await self._leased(node), at, zeros)
+
+    async def _holds(self, ino: int, offset: int, data: bytes) -> bool:
+        """Whether an open file has these bytes; one segment is read first. Raises: as `read`."""
+        if (opened := self._open.get(ino)) is None:
+            return False
+        for part in (data[:SEGMENT_BYTES], data):
+            pieces = self._plan(opened, offset, len(part)) or [Piece(offset, offset + len(part), BASE, 0)]
+            if bytes(await self._read_pieces(opened, pieces, offset, lambda: True, direct=True)) != part:
+                return False
+        return True
 
     @asynccontextmanager
     async def changing(self, node: Node) -> AsyncIterator[FileContents]:

@@ -255,7 +255,7 @@ def unmount(directory: Path, *, lazy: bool = False) -> None:
         raise NotFound(f"no library is mounted at {directory}")
     problem = _run_unmount(directory, lazy=lazy)
     if "busy" in problem.lower():
-        raise Conflict(f"{directory} is in use", "close what uses it (`fuser -vm` lists it), or give --lazy")
+        raise Conflict(f"{directory} is in use", "close what `fuser -vm` and `losetup` list, or give --lazy")
     if problem:
         raise Refused(f"{directory} stays mounted: {problem}", "unmount as the user who mounted, or as root")
 
