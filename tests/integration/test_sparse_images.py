@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 from pathlib import Path
 
 import pytest
-from support.homes import Federation
+from support.homes import Federation, wait_for
 
 from collective.core.sizes import MIB
 
@@ -30,3 +31,27 @@ def test_zeros_in_holes_need_no_space(federation: Federation, tmp_path: Path) ->
     with image.open("rb", buffering=0) as file:
         found = [os.pread(file.fileno(), 4, offset) for offset in (0, 200 * MIB + 70_000, 400 * MIB)]
     assert found == [b"da\0\0", bytes(4), b"\0\0ta"]
+
+
+def test_a_locked_file_loses_what_another_mount_wrote_into_the_punched_hole(
+    federation: Federation, tmp_path: Path
+) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+        alice.ok("mount", tmp_path / name)
+    here, there = tmp_path / "one/media/image", tmp_path / "two/media/image"
+    with here.open("wb", buffering=0) as file:
+        os.pwrite(file.fileno(), b"data", 30 * MIB)
+    alice.ok("cp", "/media/image", "/media/stored")
+    with here.open("r+b", buffering=0) as locked:
+        fcntl.flock(locked, fcntl.LOCK_EX)
+        wait_for(lambda: there.exists() and there.stat().st_size, "the other mount to show it")
+        with there.open("r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), b"data", 10 * MIB)
+        alice.ok("cp", "/media/image", "/media/stored")
+        subprocess.run(["fallocate", "--punch-hole", "--length", str(20 * MIB), here], check=True)
+    alice.ok("get", "/media/image", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes().count(b"data") == 1

@@ -55,7 +55,7 @@ PAGE_BYTES = 4096
 WRITING_FLAGS = (os.O_WRONLY, os.O_RDWR)
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Flags of fallocate(2); the kernel refuses others itself. Source: linux/falloc.h."""
-PROBE_SECONDS = 2.0  # to learn whether a range has zeros already
+PROBE_SECONDS = 8.0  # for one call to learn where a range has zeros already: they may come over a thin line
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
 REVALIDATE_SECONDS = 2.0  # the kernel waits while another program's request holds the folder
@@ -530,12 +530,14 @@ class OpenFiles:
         """Write zeros, except over a sparse file's holes: they would take space in the journal, and count as new chunks
         until they are sent. Of a chunk with data only the first piece is read."""
         probe_from = start if (self._dirty(node.ino) or node).hole_bytes else end
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + PROBE_SECONDS
         for at, up_to in pairwise([start, *range(start - start % ZEROED_BYTES + ZEROED_BYTES, end, ZEROED_BYTES), end]):
             zeros = bytes(up_to - at)
             await asyncio.sleep(0)  # `fstrim` on a disk image would hold up other programs for a second
-            if at >= probe_from:
+            if at >= probe_from and loop.time() < deadline:
                 try:
-                    async with asyncio.timeout(PROBE_SECONDS):
+                    async with asyncio.timeout_at(deadline):
                         if await self._holds(node.ino, at, zeros):
                             continue
                     probe_from = at - at % MAX_CHUNK_SIZE_BYTES + MAX_CHUNK_SIZE_BYTES
@@ -549,6 +551,8 @@ class OpenFiles:
             return False
         for part in (data[:SEGMENT_BYTES], data):
             pieces = self._plan(opened, offset, len(part)) or [Piece(offset, offset + len(part), BASE, 0)]
+            if opened.is_pinned:  # reads get an earlier content than the one that is changed
+                return False
             if bytes(await self._read_pieces(opened, pieces, offset, lambda: True, direct=True)) != part:
                 return False
         return True
