@@ -60,7 +60,8 @@ def test_a_folder_is_restored_without_its_damaged_files(alice: Home) -> None:
     before = datetime.now().isoformat(" ")
     alice.ok("rm", "-r", "/media/notes")
     assert "3 files not replaced" in alice.ok("restore", "/media/notes", "--at", before, "--as", "/media/then").err
-    assert "b is damaged" in alice.ok("trash", "restore", "/media/notes").err
+    assert "/media/notes/b is damaged" in alice.ok("trash", "restore", "/media/notes").err
+    assert "is damaged" in alice.run("trash", "restore", "/media/notes").err
     assert alice.ok("ls", "/media/notes").out.split() == alice.ok("ls", "/media/then").out.split() == ["z"]
 
 

@@ -19,12 +19,11 @@ from collective.catalog.adopted_datastores import (
 from collective.catalog.commit.inode_numbers import take_some
 from collective.catalog.datastores import definition_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore
+from collective.catalog.models import DataStore, earlier_content
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.wire import feed_pb2
 
 # whether the inodes o and n have the same file type and content
 _ALIKE = "(o.mode >> 12, o.content, o.symlink_target) IS (n.mode >> 12, n.content, n.symlink_target)"
@@ -80,9 +79,9 @@ def adopt_late_files(writer: FeedWriter, old: DataStore, new: DataStore) -> Iter
 
 def _was_dropped(writer: FeedWriter, new: DataStore, number: int, content: bytes | None) -> bool:
     """Whether the adopter had the inode with that content, and has replaced or removed it."""
-    late = feed_pb2.Content.FromString(content or b"")
+    late = earlier_content(content)
     rows = writer.database.column("SELECT content FROM history WHERE store = ? AND inode = ?", new.store_number, number)
-    earlier = (feed_pb2.Content.FromString(raw or b"") for raw in rows)
+    earlier = (earlier_content(raw) for raw in rows)
     return any((one.version_id, one.inline) == (late.version_id, late.inline) for one in earlier)
 
 

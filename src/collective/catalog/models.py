@@ -10,6 +10,7 @@ from shlex import quote
 from typing import NamedTuple, TypeVar
 
 from cryptography import x509
+from google.protobuf.message import DecodeError
 
 from collective.core.address import member_identity
 from collective.core.errors import Corrupt
@@ -208,6 +209,14 @@ class VersionReference:
             key_name=self.key_name,
             hole_bytes=self.hole_bytes,
         )
+
+
+def earlier_content(stored: bytes | None) -> feed_pb2.Content:
+    """Of `history.content`. One that cannot be decoded counts as one that fails its checksum: only it is lost."""
+    try:
+        return feed_pb2.Content.FromString(stored or b"")
+    except DecodeError:
+        return feed_pb2.Content(inline_crc32=1)
 
 
 def is_damaged(content: feed_pb2.Content) -> bool:

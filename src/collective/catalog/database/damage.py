@@ -27,6 +27,8 @@ def recorded_damage(path: Path) -> Misconfigured | None:
     """The first damage that any process has met since the coordinator started."""
     try:
         return _error(path, _record_of(path).read_bytes().decode(errors="replace") or "see the log")
+    except PermissionError:  # root has written it
+        return _error(path, "`collective doctor` says why")
     except OSError:
         return None
 

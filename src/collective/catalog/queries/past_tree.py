@@ -14,7 +14,7 @@ import stat
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, path_text
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, earlier_content, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CommittedTree
 from collective.catalog.queries.feed_times import place_to_show
@@ -147,7 +147,7 @@ class PastTree:
             # first: a content moves from there to the history
             query = "SELECT content FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
             if row := self._reader.database.row(query, store.store_number, node.number, last):
-                return content_in(store.feed_id, feed_pb2.Content.FromString(row[0] or b""))
+                return content_in(store.feed_id, earlier_content(row[0]))
             if then := self._row_then(store, node.number, last):
                 return content_in(store.feed_id, then[0])
         raise NotFound("its content of that time is not kept any more")
@@ -335,7 +335,7 @@ class PastTree:
         )
         if row is None:
             return None
-        return feed_pb2.Content.FromString(row[0] or b""), row[1], row[2]
+        return earlier_content(row[0]), row[1], row[2]
 
     def _last_change(self, store: DataStore) -> int:
         if store.feed_id not in self._last_changes:
@@ -358,7 +358,7 @@ def last_attributes(reader: Reader, store: DataStore, number: int) -> feed_pb2.I
     if row := reader.database.row("SELECT mode, uid, gid FROM inodes WHERE store = ? AND number = ?", *key):
         return feed_pb2.InodeAttributes(mode=row[0], uid=row[1], gid=row[2])
     query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed"
-    content = feed_pb2.Content.FromString(reader.database.value(query, *key) or b"")
+    content = earlier_content(reader.database.value(query, *key))
     return content.removed if content.HasField("removed") else feed_pb2.InodeAttributes(mode=FILE_MODE)
 
 

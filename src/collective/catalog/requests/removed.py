@@ -15,7 +15,7 @@ from shlex import quote
 from typing import Any, NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node, folder_entries, is_damaged, path_text
+from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, folder_entries, is_damaged
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.past_tree import PastTree, had_children, inodes_at, inodes_named, last_attributes
@@ -40,7 +40,7 @@ from collective.catalog.requests.second_names import (
 )
 from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
-from collective.core.errors import Conflict, NotFound
+from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
@@ -230,6 +230,8 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     yield from bring_names_alone(plan, names, to_names, request.destination)
     if plan.changes:
         return
+    if plan.report:  # no other note comes without a change
+        raise Corrupt(plan.report.notes[0], DAMAGED_ROW_HINT)
     if place is None:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
         raise NotFound(
@@ -318,7 +320,8 @@ class _Restore:
             plan.link(self.brought.get(node.number) or node.number, parent, name)
             return 0
         if content is not None and is_damaged(content) and not is_top:
-            plan.note(f"{path_text(name)} is damaged in this home's database, and was left out")
+            path = plan.shown([*plan.tree.committed().last_names(plan.store, node.number, {})])
+            plan.note(f"{path} is damaged in this home's database, and was left out")
             return 0
         number = self.brought[node.number] = copy_node(plan, node, parent, name, content)
         if node.is_directory:

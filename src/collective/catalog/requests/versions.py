@@ -12,7 +12,7 @@ from operator import itemgetter
 from shlex import quote
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Node
+from collective.catalog.models import DataStore, Node, earlier_content
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.queries.reader import Reader
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
@@ -141,6 +141,6 @@ def _content(
     if not (rows := writer.database.rows_in(query, store.store_number, wanted[0].seq, ids=inodes)):
         raise NotFound(f"{shown_path(request.path)} has no such earlier version")
     stored, mtime_ns, inode = rows[0]
-    content = feed_pb2.Content.FromString(stored or b"")
+    content = earlier_content(stored)
     content.ClearField("removed")
     return content, mtime_ns, inode

@@ -50,6 +50,8 @@ def check_database(reader: Reader, is_late: Callable[[], bool]) -> bool:
                 _check_table(database, connection, table)
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
+                if not is_late():  # sqlite3 swallows what the progress handler raises
+                    raise KeyboardInterrupt from None
                 return False
             raise database_error(error, database.path) from error
     return True

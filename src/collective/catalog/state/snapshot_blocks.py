@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 
 from collective.catalog.database.connection import Database, open_for_reading
 from collective.catalog.entries.entry import MAX_LAMPORT, MAX_SEQ
+from collective.catalog.models import earlier_content
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state import stores
 from collective.catalog.state.epochs import epochs_of
@@ -122,22 +123,13 @@ def _block(table: Table, rows: Sequence[tuple[Any, ...]]) -> feed_pb2.SnapshotBl
         if kind == "i":
             column.integers.extend(value or 0 for value in values)
         elif (table.name, name) == ("history", "content"):
-            column.strings.extend(map(_loadable_content, values))
+            # every home would refuse a snapshot with one that cannot be decoded
+            column.strings.extend(earlier_content(value).SerializeToString() for value in values)
         elif kind == "b":
             column.strings.extend(value or b"" for value in values)
         else:
             column.strings.extend(str(value or "").encode() for value in values)
     return block
-
-
-def _loadable_content(stored: bytes | None) -> bytes:
-    """An earlier content as it is. One that cannot be decoded would make every home refuse the snapshot: it becomes one
-    that fails its checksum."""
-    try:
-        feed_pb2.Content.FromString(stored or b"")
-    except DecodeError:
-        return feed_pb2.Content(inline_crc32=1).SerializeToString()
-    return stored or b""
 
 
 def parse_block(raw: bytes) -> feed_pb2.SnapshotBlock:

@@ -19,6 +19,7 @@ from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
 from collective.catalog.database.connection import Database
+from collective.catalog.models import earlier_content
 from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow, apply_operation, bounded
 from collective.wire import feed_pb2
 
@@ -36,12 +37,12 @@ ENDED_UP_TO = "store = ?1 AND inode = ?2 AND change <= ?3 AND +replaced_change <
 
 def is_removed_folder(content: bytes | None) -> bool:
     """Of `history.content`."""
-    return stat.S_ISDIR(feed_pb2.Content.FromString(content or b"").removed.mode)
+    return stat.S_ISDIR(earlier_content(content).removed.mode)
 
 
 def was_file(content: bytes | None) -> bool:
     """Whether a `history.content` is of no folder and no link."""
-    return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
+    return stat.S_ISREG(earlier_content(content).removed.mode or stat.S_IFREG)
 
 
 def make_root(database: Database, store: int, time_ns: int) -> None:
