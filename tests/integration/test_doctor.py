@@ -64,7 +64,7 @@ def test_doctor_names_a_member_whose_name_does_not_resolve(federation: Federatio
         ).start()
         federation.connected()
         (check,) = wait_for(lambda: checks(alice, "DNS"), "the name to be looked up")
-        assert check["message"] == "bob.media.collective at bob.invalid:8001: DNS does not know that name"
+        assert check["message"] == "bob.media.collective at bob.invalid:8001: cannot be looked up: DNS gives no answer"
 
 
 def test_a_forwarded_port_is_named_only_while_nobody_reaches_it() -> None:
