@@ -81,3 +81,14 @@ async def test_a_surplus_copy_is_given_up_in_the_half_hour_that_its_holder_runs(
     assert (CAROL in world.carol.reader.holders(world.store, world.versions[0])) is not returns
     assert set(world.disks[CAROL].chunks) == world.chunks
     assert count <= 3
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_a_full_home_looks_again_soon_for_a_holder_that_was_behind(world: World, returns: bool) -> None:
+    world.ask_for(2)
+    await world.place()
+    world.disks[CAROL].all()[0].status.free_bytes = 0
+    hours = 0.5 if returns else 24
+    count = await run_for(world, world.carol, hours, lambda hour: EVERYBODY if returns and hour > 0.2 else {ALICE})
+    assert (CAROL in world.carol.reader.holders(world.store, world.versions[0])) is not returns
+    assert count <= hours + 10

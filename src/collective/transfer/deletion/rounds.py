@@ -77,6 +77,8 @@ class Deletion:
     _full_until: float = -math.inf
     _placed: int = 0  # versions on this home at the last look
     _awaited: Set[str] = frozenset()  # absent members for which the last round kept surplus copies
+    _has_kept_surplus: bool = False  # the last round, for any member
+    _surplus_pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, LEAST_SECONDS))
     _sweep_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run(self) -> None:
@@ -151,8 +153,18 @@ class Deletion:
         if is_due or now >= self._next_at:
             self._next_at, self._last_at = math.inf, now
             await self.sweep()
+            self._retry_for_space(now)
         if is_due:  # rounds in between release nothing, so they must not put off the next daily one
             await self.catalog.change(note_round)
+
+    def _retry_for_space(self, began: float) -> None:
+        """A full home does not wait an hour for copies whose holders were only behind, or slow to answer."""
+        if self._has_kept_surplus and self.is_full():
+            now = self.catalog.clock.monotonic()
+            self._surplus_pause.begin(now, PAUSE_FACTOR * (now - began))
+            self._next_at = min(self._next_at, self._surplus_pause.until)
+        else:
+            self._surplus_pause.reset()
 
     # ------------------------------------------------------------ the owner's half
 
@@ -237,13 +249,14 @@ class Deletion:
                     await asyncio.sleep(self.rest_seconds)
             finally:
                 self.lost_lists = found.lost_lists
-            self._awaited = found.awaited - self.in_step()
+            self._awaited, self._has_kept_surplus = found.awaited - self.in_step(), bool(found.awaited)
             for_others_bytes = found.held_back_bytes - found.own_held_back_bytes
             await self.catalog.change(note_counted, found.hosted_bytes, counted, for_others_bytes)
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
+                self._has_kept_surplus |= bool(staying)
                 # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
                 at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
