@@ -22,7 +22,7 @@ from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import join_host_port, numeric_address, parse_host_port
 from collective.net.host_names import HOST_NAMES, is_unanswered, result_of
 from collective.net.paths.connector import indirect_kind
-from collective.net.paths.table import PathTable, host_of
+from collective.net.paths.table import PathTable, PeerPaths
 from collective.net.racing import first_to_succeed
 from collective.net.tls import client_context, dns_silence, handshake_error, keep_socket_alive, stalled_handshake
 
@@ -53,73 +53,20 @@ class Dialer:
         is another component, or not trusted)."""
         self.trust.check_may_call(address.domain)
         ways = self.paths.to(address)
-        is_indirect = ways.is_indirect(place)
-        is_patient = is_indirect or self.paths.is_last_resort(address)
+        is_patient = ways.is_indirect(place) or self.paths.is_last_resort(address)
         seconds = max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds
-        who = f"{address} through other homes" if is_indirect else f"{address} at {place}"
-        host, port = (place, 0) if indirect_kind(place) else parse_host_port(place)
-
-        async def connect(target: str) -> DataConnection:
-            side = self._side(address, place, handlers or {})
-            is_elsewhere = is_indirect or host not in THIS_MACHINE
-            connection = DataConnection(side, notices_silence=is_elsewhere, is_proxied=ways.is_local_proxy(place))
-            loop = asyncio.get_running_loop()
-            began = loop.time()
-            try:
-                async with asyncio.timeout(seconds):
-                    opened = await self.paths.connector.open(address, target)
-                if not is_indirect:
-                    ways.stalls[host_of(place)] = stalled_handshake(who)
-                async with asyncio.timeout_at(began + seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
-                    keep_socket_alive(opened)
-                    await loop.create_connection(
-                        lambda: connection,
-                        sock=opened,
-                        server_hostname=host,
-                        ssl=_context_of(self.credentials, self.credentials.chain_pem),
-                        ssl_handshake_timeout=seconds,
-                        ssl_shutdown_timeout=SHUTDOWN_SECONDS,
-                    )
-                    await connection.greeted()
-            except BaseException:
-                give_up(connection)
-                raise
-            return connection
-
-        def give_up(connection: DataConnection) -> None:
-            connection.abort(Unreachable(f"{who} was given up"))
-
-        def attempts_at(addresses: Iterable[str]) -> list[Callable[[], Coroutine[Any, Any, DataConnection]]]:
-            return [partial(connect, join_host_port(one, port)) for one in addresses]
-
-        async def connect_if_moved(lookup: asyncio.Task[list[str]], tried: list[str]) -> DataConnection:
-            async with asyncio.timeout(seconds):
-                new = [one for one in await result_of(lookup) if one not in tried]
-            if not new:
-                raise Unreachable(f"{who} has no other address")
-            return await first_to_succeed(attempts_at(new), give_up)
-
+        dial = _Dial(self, ways, place, seconds, partial(self._side, address, place, handlers or {}))
         try:
-            ways.stalls.pop(host_of(place), None)
-            if indirect_kind(place) or numeric_address(host):
-                connection = await connect(place)
-            else:  # whole handshakes race: over one family TCP may connect, and large packets get lost
-                ways.stalls[host_of(place)] = dns_silence(who)
-                async with asyncio.timeout(seconds):
-                    attempts = attempts_at(known := await HOST_NAMES.addresses(host))
-                ways.stalls.pop(host_of(place), None)
-                if lookup := HOST_NAMES.under_way(host):
-                    attempts.append(partial(connect_if_moved, lookup, known))
-                connection = await first_to_succeed(attempts, give_up)
+            connection = await dial.run()
         except (OSError, Unreachable, Refused) as error:  # OSError: also errors of TLS, and timeouts
             ways.failed(place)
             # uvloop ends a handshake that takes too long with ConnectionAbortedError
             if not isinstance(error, TimeoutError | ConnectionAbortedError) and not is_unanswered(error):
-                ways.stalls.pop(host_of(place), None)
+                ways.note_stall(place, None)
             if isinstance(error, OSError):
-                raise ways.stall(place) or handshake_error(error, who) from error
+                raise ways.stall(place) or handshake_error(error, dial.who) from error
             raise
-        ways.stalls.pop(host_of(place), None)
+        ways.note_stall(place, None)
         ways.answered(place, connection.round_trip_seconds)
         return connection
 
@@ -139,6 +86,72 @@ class Dialer:
                 self.paths.lost(address.domain)
 
         return ConnectionContext(self.trust, self.clock, LIMITS, SILENT, handlers, memory, admit, ended)
+
+
+class _Dial:
+    """One dial at one place; `seconds` for each of its steps. For a host name whole handshakes race: over one address
+    family TCP may connect, and large packets get lost."""
+
+    def __init__(
+        self, dialer: Dialer, ways: PeerPaths, place: str, seconds: float, side: Callable[[], ConnectionContext]
+    ) -> None:
+        self._dialer, self._ways, self._place, self._seconds, self._side = dialer, ways, place, seconds, side
+        self._is_indirect = ways.is_indirect(place)
+        self._host, self._port = (place, 0) if indirect_kind(place) else parse_host_port(place)
+        self.who = f"{ways.peer} through other homes" if self._is_indirect else f"{ways.peer} at {place}"
+
+    async def run(self) -> DataConnection:
+        """Raises: OSError, Unreachable, Refused."""
+        if indirect_kind(self._place) or numeric_address(self._host):
+            self._ways.note_stall(self._place, None)
+            return await self._connect(self._place)
+        self._ways.note_stall(self._place, dns_silence(self.who))
+        async with asyncio.timeout(self._seconds):
+            attempts = self._attempts(known := await HOST_NAMES.addresses(self._host))
+        self._ways.note_stall(self._place, None)
+        if lookup := HOST_NAMES.under_way(self._host):
+            attempts.append(partial(self._connect_if_moved, lookup, known))
+        return await first_to_succeed(attempts, self._give_up)
+
+    def _attempts(self, addresses: Iterable[str]) -> list[Callable[[], Coroutine[Any, Any, DataConnection]]]:
+        return [partial(self._connect, join_host_port(one, self._port)) for one in addresses]
+
+    async def _connect_if_moved(self, lookup: asyncio.Task[list[str]], tried: list[str]) -> DataConnection:
+        async with asyncio.timeout(self._seconds):
+            new = [one for one in await result_of(lookup) if one not in tried]
+        if not new:
+            raise Unreachable(f"{self.who} has no other address")
+        return await first_to_succeed(self._attempts(new), self._give_up)
+
+    async def _connect(self, target: str) -> DataConnection:
+        is_elsewhere = self._is_indirect or self._host not in THIS_MACHINE
+        is_proxied, credentials = self._ways.is_local_proxy(self._place), self._dialer.credentials
+        connection = DataConnection(self._side(), notices_silence=is_elsewhere, is_proxied=is_proxied)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            async with asyncio.timeout(self._seconds):
+                opened = await self._dialer.paths.connector.open(self._ways.peer, target)
+            if not self._is_indirect:
+                self._ways.note_stall(self._place, stalled_handshake(self.who))
+            async with asyncio.timeout_at(began + self._seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
+                keep_socket_alive(opened)
+                await loop.create_connection(
+                    lambda: connection,
+                    sock=opened,
+                    server_hostname=self._host,
+                    ssl=_context_of(credentials, credentials.chain_pem),
+                    ssl_handshake_timeout=self._seconds,
+                    ssl_shutdown_timeout=SHUTDOWN_SECONDS,
+                )
+                await connection.greeted()
+        except BaseException:
+            self._give_up(connection)
+            raise
+        return connection
+
+    def _give_up(self, connection: DataConnection) -> None:
+        connection.abort(Unreachable(f"{self.who} was given up"))
 
 
 @lru_cache(CONTEXTS_KEPT)

@@ -94,8 +94,7 @@ class PeerPaths:
     _table: PathTable
     peer: FederatedAddress
     choice: PathChoice
-    stalls: dict[str, Unreachable] = field(default_factory=dict)
-    """By host: the error for a caller that gives up on its dial now, where more is known than that it is silent."""
+    _stalls: dict[str, Unreachable] = field(default_factory=dict)  # by host
 
     def order(self, places: Sequence[str]) -> list[str]:
         """The places to dial, the best first; none of a kind that is out of use."""
@@ -113,9 +112,15 @@ class PeerPaths:
         if was_used:
             self._table.lost(self.peer.domain)
 
+    def note_stall(self, place: str, error: Unreachable | None) -> None:
+        """Record the error for callers that give up on this dial now; None if only silence is known, or it is over."""
+        self._stalls.pop(host_of(place), None)
+        if error is not None:
+            self._stalls[host_of(place)] = error
+
     def stall(self, *places: str) -> Unreachable | None:
-        """The first of `stalls` for these places."""
-        return next((self.stalls[host].bare() for host in map(host_of, places) if host in self.stalls), None)
+        """The first error that `note_stall` has recorded for these places."""
+        return next((self._stalls[host].bare() for host in map(host_of, places) if host in self._stalls), None)
 
     def faltered(self, place: str) -> bool:
         """The place was silent for a moment; True when that happens too often, and counts as a failure."""
