@@ -69,6 +69,7 @@ def test_a_late_answer_serves_the_next_dial(dns, run):
     run(names.addresses(NAME))
     dns.answer, dns.seconds = ["192.0.2.2"], 9
     assert run(asyncio.wait_for(names.addresses(NAME), 2 * FRESH_SECONDS)) == [FOUR]
+    assert run(asyncio.wait_for(names.addresses(NAME), 0.01)) == [FOUR], "only the first caller waits"
     run(asyncio.sleep(9))
     assert run(asyncio.wait_for(names.addresses(NAME), 2 * FRESH_SECONDS)) == ["192.0.2.2"]
 

@@ -35,17 +35,19 @@ class HostNames:
         self.saved: Callable[[], Answers] = dict
         self.save: Callable[[Answers], object] = lambda answers: None
         self._answers = BoundedMap[str, list[str]](MAX_NAMES)
-        self._lookups: dict[_Key, asyncio.Task[list[str]]] = {}  # under way
+        self._lookups: dict[_Key, tuple[asyncio.Task[list[str]], float]] = {}  # under way, and when each is late
 
     async def addresses(self, host: str) -> list[str]:
         """The numeric addresses of a host, both families in turn. Raises: OSError."""
         if numeric_address(host) is not None:
             return ["127.0.0.1" if host in EVERYWHERE else host]  # the kernel takes `::` for ::1, which may be off
-        if (lookup := self.under_way(host)) is None:
-            key = asyncio.get_running_loop(), host
-            lookup = self._lookups[key] = asyncio.create_task(self._look_up(host))  # a late answer serves the next call
-            lookup.add_done_callback(partial(self._ended, key))
-        await asyncio.wait([lookup], timeout=FRESH_SECONDS)
+        loop = asyncio.get_running_loop()
+        if (key := (loop, host)) not in self._lookups:
+            started = asyncio.create_task(self._look_up(host))  # a late answer serves the next call
+            started.add_done_callback(partial(self._ended, key))
+            self._lookups[key] = started, loop.time() + FRESH_SECONDS
+        lookup, late_at = self._lookups[key]
+        await asyncio.wait([lookup], timeout=max(0.0, late_at - loop.time()))
         found: list[str] = []
         if not lookup.done() or is_unanswered(lookup.exception()):
             found = self._answers.get(host) or self.saved().get(host, [])
@@ -56,7 +58,7 @@ class HostNames:
 
     def under_way(self, host: str) -> asyncio.Task[list[str]] | None:
         """The lookup that `addresses` did not wait for. Others share it, so it must not be cancelled."""
-        return self._lookups.get((asyncio.get_running_loop(), host))
+        return self._lookups.get((asyncio.get_running_loop(), host), (None,))[0]
 
     async def _look_up(self, host: str) -> list[str]:
         by_family: dict[int, list[str]] = {}
