@@ -90,7 +90,7 @@ class _Restore:
         self.past = PastTree(plan.writer.reader, request.at_milliseconds * 1_000_000, plan.now)
         self.report = control_pb2.RestoreReport()
         self._shown_top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
-        self._without_holder: Spool[list[bytes]] = Spool(plan.changes.folder)  # paths whose earlier content is lost
+        self._unreadable: Spool[list[bytes]] = Spool(plan.changes.folder)  # their earlier content is lost or damaged
         self._pairs: Spool[_Pair] = Spool(plan.changes.folder)  # that may differ; a folder precedes its contents
         self._missing_links: Spool[_Pair] = Spool(plan.changes.folder)  # last, to be linked to names that are intact
         self._linked: PackedMap[int] = PackedMap()  # files that had hard links: old number -> present number
@@ -117,8 +117,8 @@ class _Restore:
                     self._collect(_Pair(names, then, now), then)
                     if then.is_directory:
                         waiting.append(self._children(names, then, now))
-        if self._without_holder:
-            files, first = format_count(len(self._without_holder), "file"), self._plan.shown(self._without_holder[0])
+        if self._unreadable:
+            files, first = format_count(len(self._unreadable), "file"), self._plan.shown(self._unreadable[0])
             self.report.notes.append(f"{files} not replaced, such as {first}: that content is lost or damaged")
 
     def _remove_later(self, names: list[bytes], now: Node) -> Generator[None, None, bool]:
@@ -147,7 +147,7 @@ class _Restore:
         is_replacing = now is not None and now.version_id != then.version_id
         is_gone = is_replacing and is_lost(self._plan.writer.reader, self._plan.store.feed_id, then.version_id)
         if is_gone or self._is_damaged(then):
-            self._without_holder.extend([pair.names])
+            self._unreadable.extend([pair.names])
         elif _has_links(then) and (now is None or now.number != then.number):
             self._missing_links.extend([pair])
         elif now is None or _has_links(then) or _has_links(now) or not self._is_unchanged(then, now):

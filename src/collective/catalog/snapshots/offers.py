@@ -96,8 +96,8 @@ def droppable(writer: FeedWriter, now: float, *, at_hosts: bool = False) -> list
     """Snapshots whose older entries may go here: both versions held at the copy target, every follower past the base.
 
     The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`). Only entries
-    record renames and removed hard links, so a reader keeps those of a feed's last snapshot as long as removed files;
-    `at_hosts` asks without that delay.
+    record renames and removed hard links, so a home that reads the DataStore delays the newest snapshot for the
+    DataStore's retention time. `at_hosts`: without that delay, as at homes that cannot read it.
     """
     reader, found = writer.reader, dict[bytes, OfferedSnapshot]()
     query = "SELECT DISTINCT f.feed_id FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE s.base_seq > f.dropped_seq"

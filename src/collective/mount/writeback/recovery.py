@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter
 
-from collective.catalog import Inline, Reader, located
+from collective.catalog import Reader, located
 from collective.catalog.commit.preconditions import content_of, named_places
+from collective.catalog.models import NO_CONTENT
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -204,7 +205,7 @@ def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: C
 def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes: Changes) -> bytes | None:
     """None if the journal has lost the data, or it is damaged."""
     taken = [change for change in changes.get(record.ino, ()) if change.seq <= record.upto]
-    file = DirtyFile(record.ino, store_id, Inline(b""), 0, 0, 0)
+    file = DirtyFile(record.ino, store_id, NO_CONTENT, 0, 0, 0)
     for change in taken:
         file.change(change)
     if not taken or file.size_bytes > INLINE_LIMIT_BYTES:
