@@ -496,6 +496,23 @@ async def test_what_versions_share_counts_once_against_a_pledge(world: World, mo
     assert [version for _, version, _ in copies_to_send(alice)] == [other]
 
 
+async def test_versions_that_no_file_links_count_once_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As those of an image that stays open, or of a file that is replaced by renaming an edited copy."""
+    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
+    store_id = store_of(world)
+    alice, bob = world.federation.catalogs["alice"], world.federation.catalogs["bob"]
+    chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
+    world.pledge_bytes = 8 * encrypted_size(1 << 20)
+    maker = world.maker()
+    for turn in range(4):
+        put_versions(alice, store_id, 1, [ALICE, BOB], chunks=chunks)
+        world.federation.sync()
+        await world.rounds(maker, 2)
+        assert copies_to_send(alice) == []
+        chunks[turn] = ChunkReference(os.urandom(32), 1 << 20)
+    assert hosted_here(bob.writer) == world.pledge_bytes
+
+
 @pytest.mark.long
 async def test_an_edited_image_that_failed_once_is_not_offered_whole_for_ever(
     world: World, monkeypatch: pytest.MonkeyPatch

@@ -113,6 +113,8 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
     lines = [f"  for others  {format_size(shared['given_bytes'])}{pledged}"]
     for row in shared["members"]:
         there = f"{format_size(row['used_bytes'])} of yours there, {format_size(row['pledged_bytes'])} pledged"
+        if row["used_bytes"] > row["pledged_bytes"] > 0:
+            there += " (the first figure counts each version of a file whole)"
         rest = "removed; the figure may include files that were adopted" if row.get("removed") else there
         lines.append(f"    {row['member']}  {format_size(row['given_bytes'])} here; {rest}")
     total, summed = shared["given_bytes"], sum(row["given_bytes"] for row in shared["members"])

@@ -31,7 +31,6 @@ from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.core.halving import in_halves
-from collective.core.layout import bytes_beyond
 from collective.core.pacing import TokenBucket
 from collective.core.sizes import MIB, by_size
 from collective.core.tasks import TasksByKey, end_all, is_set_within
@@ -43,6 +42,7 @@ from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
+from collective.transfer.replicas.lacking_bytes import LackingBytes
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.receiver import BACKUP_BYTES, COPIES_PER_CALL, LAGGING, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
@@ -186,7 +186,7 @@ class ReplicaSender:
     _workers: dict[tuple[str, bool, bool], _Worker] = field(default_factory=dict)  # by (member, small, backups)
     _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
     _slots: dict[str, asyncio.Semaphore] = field(default_factory=dict)  # by member, for its rounds
-    _offer_in_full: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version), at the next attempt
+    _lacking: LackingBytes = field(init=False)
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
@@ -194,6 +194,9 @@ class ReplicaSender:
     _first_hosts: dict[bytes, str] = field(default_factory=lambda: BoundedMap(4 * INTERRUPTED_COPIES))
     """By version: the member that it was sent to first. The catalogue shows that only when the copy counts."""
     _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
+
+    def __post_init__(self) -> None:
+        self._lacking = LackingBytes(self.catalog.writer)
 
     async def tick(self, now: float) -> None:
         """Start the idle workers, `now` in monotonic seconds. Returns before they are done."""
@@ -457,21 +460,12 @@ class ReplicaSender:
                 pages, key_pages = [known[name] for name in layout.pages], [known[name] for name in layout.key_pages]
                 chunks = chunks_of_pages(pages)
                 lacking = sum(size for _, size in chunks)
-                if lacking > SMALL_BYTES and (member, missing.version_id) not in self._offer_in_full:
-                    lacking = self._lacking_bytes(member, missing, layout, pages)
-                # once only: the member may have space for just the changed chunks
-                self._offer_in_full.discard((member, missing.version_id))
+                if lacking > SMALL_BYTES:
+                    named = {name: known[name] for name in layout.pages}
+                    lacking = self._lacking.estimate(member, (missing.store_id, missing.version_id), named, chunks)
                 yield _Copy(missing, layout.layout_hash, pages, key_pages, chunks, lacking)
             except (Corrupt, NotFound) as error:
                 on_unreadable(missing, error.message)
-
-    def _lacking_bytes(self, member: str, missing: MissingCopy, layout: feed_pb2.Layout, pages: Sequence[bytes]) -> int:
-        """The encrypted bytes that a member lacks, given the earlier version of the same file that it holds."""
-        held = holdings.earlier_held(self.catalog.writer, missing.store_id, missing.version_id, member)
-        earlier = self.catalog.reader.layout(missing.store_id, held).pages if held is not None else ()
-        new = [page for name, page in zip(layout.pages, pages, strict=True) if name not in earlier]
-        replaced = self.catalog.reader.pages([name for name in earlier if name not in layout.pages])
-        return bytes_beyond(new, list(replaced.values()))
 
     async def _deliver(self, worker: _Worker, copies: Sequence[_Copy]) -> bool:
         """Bring versions of one DataStore to a member; whether it took any. Raises: Unreachable (it, or a node).
@@ -542,6 +536,7 @@ class ReplicaSender:
             if copy.missing.version_id not in refused:
                 worker.too_large.pop(copy.missing.number, None)
         if taken:
+            large = [copy for copy in taken if sum(size for _, size in copy.chunks) > SMALL_BYTES]
             try:
                 with ExitStack() as tunnels:
                     for node in (offer.node, *offer.other_nodes):
@@ -551,10 +546,14 @@ class ReplicaSender:
                     completed = await self._transfer(_Push(self, worker, holding, taken, offer))
             except Unreachable:
                 raise
-            except CollectiveError:  # perhaps earlier contents lack chunks there
-                self._offer_in_full.update((member, copy.missing.version_id) for copy in taken)
+            except CollectiveError:
+                for copy in large:
+                    self._lacking.offer_in_full(member, copy.missing.version_id)
                 raise
             refused |= _refused(taken, completed.answers)
+            for copy in large:
+                if copy.missing.version_id not in refused:
+                    self._lacking.note_delivered(member, copy.missing.version_id, copy.chunks)
         return refused
 
     async def _holding(self, store_id: bytes, chunks: Chunks) -> dict[bytes, NodeRecord]:
