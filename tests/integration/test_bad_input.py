@@ -40,6 +40,24 @@ def test_missing_home(federation: Federation, tmp_path: Path) -> None:
     assert not (tmp_path / "nowhere").exists(), "asking makes no home"
 
 
+def test_a_name_in_the_other_unicode_form_is_pointed_out(alice: Home) -> None:
+    stored, typed = "/media/Ame\u0301lie", "/media/Am\u00e9lie"
+    alice.ok("mkdir", stored)
+    for command in (("ls", typed), ("rm", "-r", typed), ("mkdir", f"{typed}/extras")):
+        clear(alice.run(*command), "there is no", "Unicode form NFD")
+    assert "Unicode" not in alice.run("ls", "/media/Am\u00e8lie").err
+
+
+def test_a_name_that_is_not_utf_8_is_printed_in_one_way_and_exact_in_json(alice: Home) -> None:
+    path = "/caf\udce9"
+    alice.ok("datastore", "create", path)
+    alice.ok("mkdir", f"{path}/m\udcfcde")
+    assert path in [store["path"] for store in alice.ok("datastore", "list", "--json").json["datastores"]]
+    for command in (("datastore", "list"), ("df",), ("status",), ("ls", "/"), ("ls", f"{path}/absent")):
+        outcome = alice.run(*command)
+        assert "caf\\xe9" in outcome.out + outcome.err, command
+
+
 def test_arguments_that_no_request_can_hold(alice: Home) -> None:
     invite, change = ("federation", "invite", "create"), ("datastore", "set", "/media")
     clear(alice.run(*invite, "--max-uses", "9" * 12), "too large")

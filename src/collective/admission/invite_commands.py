@@ -9,6 +9,7 @@ from collective.admission.admitting_home import AdmittingHome, holds_root
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
+from collective.catalog.models import path_text
 from collective.catalog.permissions import has_expired, rights_text
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Refused
@@ -133,9 +134,9 @@ class InviteCommands:
         own = {store.path: store.feed_id for store in self.catalog.reader.own_datastores() if not store.is_deleted}
         for grant in request.grants:
             if grant.path not in own:
-                paths = ", ".join(sorted(path.decode(errors="replace") for path in own))
+                paths = ", ".join(sorted(path_text(path) for path in own))
                 raise Refused(
-                    f"{grant.path.decode(errors='replace')} is no DataStore of this home",
+                    f"{path_text(grant.path)} is no DataStore of this home",
                     f"yours are {paths}" if own else "make one: collective datastore create /media",
                 )
         terms = self.home.new_terms(self.catalog, lifetime, uses)
@@ -178,7 +179,7 @@ class InviteCommands:
                 is_meant = parse_pattern(grant.subject).includes(coordinator, self.home.federation_domain)
                 if is_meant and "*" in grant.subject and not has_expired(grant, self.catalog.clock.wall()):
                     rights = rights_text(grant)
-                    where = grant.path.decode(errors="replace")
+                    where = path_text(grant.path)
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from collective.admission.admitting_home import holds_root
 from collective.catalog import Catalog, HeldHere, holdings
 from collective.catalog.commit import outbox
+from collective.catalog.models import path_text
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
@@ -113,7 +114,7 @@ class LeaveService:
 
 def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
-        path = held.path.decode(errors="replace")
+        path = path_text(held.path)
         if held.alone:
             yield (
                 f"{path}: {held.alone} of your {format_count(held.versions, 'file')} here"
@@ -130,7 +131,7 @@ def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
 
 def _foreign_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
-        whose = f"{held.path.decode(errors='replace')} of {member_identity(held.owner)}"
+        whose = f"{path_text(held.path)} of {member_identity(held.owner)}"
         alone = f"; {held.alone} of them {'is' if held.alone == 1 else 'are'} in no other home" if held.alone else ""
         size = format_size(held.size_bytes)
         yield f"{whose}: copies of {format_count(held.versions, 'file')} lie here ({size}) and cannot be reached{alone}"

@@ -18,6 +18,7 @@ from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_
 from collective.catalog import Catalog, DataStore
 from collective.catalog.enrolments import forget_enrolment
 from collective.catalog.feeds.store_keys import key_recipients
+from collective.catalog.models import path_text
 from collective.catalog.purge import queued_changes
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError, NotFound, Refused
@@ -117,7 +118,7 @@ class RemovalService:
     def _consequences(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
-            path = store.path_before.decode(errors="replace")
+            path = path_text(store.path_before)
             if store.owner == domain and not store.is_deleted:
                 yield from (f"{path}: {line}" for line in self._left_behind(store, others))
             if store.owner == self.catalog.own_domain or (not store.is_deleted and store.owner in {domain, *others}):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import stat
+import unicodedata
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from shlex import quote
 from typing import NamedTuple, TypeVar
@@ -13,7 +15,7 @@ from cryptography import x509
 from google.protobuf.message import DecodeError
 
 from collective.core.address import member_identity
-from collective.core.errors import Corrupt
+from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
 from collective.wire import control_pb2, feed_pb2
 
@@ -259,8 +261,21 @@ class MissingCopy:
 
 
 def path_text(path: bytes) -> str:
-    """For messages."""
-    return path.decode(errors="replace")
+    """For messages and reports: a byte that is not UTF-8 stands as `\\xe9`."""
+    return path.decode(errors="backslashreplace")
+
+
+def lookalike_hint(name: bytes, find: Callable[[bytes], object]) -> str:
+    """The hint for a name that was not found, if its folder has it in the other Unicode form: macOS stores accents as
+    characters of their own (NFD), keyboards type NFC. `find` returns None or raises NotFound for a missing name."""
+    for form in ("NFC", "NFD"):
+        other = unicodedata.normalize(form, name.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+        with suppress(NotFound):
+            if other != name and find(other) is not None:
+                return (
+                    f"{path_text(other)} is there with its accents in Unicode form {form}: copy it from `collective ls`"
+                )
+    return ""
 
 
 def folder_entries(

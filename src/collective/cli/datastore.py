@@ -16,6 +16,7 @@ from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused, Unreachable
+from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
@@ -176,7 +177,7 @@ def adopt(path: str, new_path: str | None) -> None:
     reply = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS)
     note(*reply.notes)
     info = reply.datastore
-    print_result({"path": info.path.decode(errors="replace"), "owner": info.owner, "files": info.file_count})
+    print_result({"path": exact_text(info.path), "owner": info.owner, "files": info.file_count})
     say(f"{shown_name(info.path)} is yours now: {_contents(info)}")
     if info.versions_below_target:
         note(f"{format_count(info.versions_below_target, 'file')} below their copies; more are made now")
@@ -255,7 +256,7 @@ def _one_line(info: control_pb2.DataStoreInfo) -> str:
     contents = _contents(info) if info.readable else "not readable from here"
     if info.versions_below_target:
         contents += f"  {format_count(info.versions_below_target, 'file')} below their copies"
-    return f"{info.path.decode(errors='replace')}  owner {info.owner}  {strategy}, {copies}  {contents}"
+    return f"{shown_name(info.path)}  owner {info.owner}  {strategy}, {copies}  {contents}"
 
 
 def _contents(info: control_pb2.DataStoreInfo) -> str:
@@ -264,7 +265,7 @@ def _contents(info: control_pb2.DataStoreInfo) -> str:
 
 def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
     return {
-        "path": info.path.decode(errors="replace"),
+        "path": exact_text(info.path),
         **fields_of(info, "owner", "replicas", "size_bytes", "stored_bytes", "readable"),
         "strategy": feed_pb2.Strategy.Name(info.strategy).lower(),
         "files": info.file_count,

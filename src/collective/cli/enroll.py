@@ -10,6 +10,7 @@ from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import confirmed, fields_of, json_option, print_result, say, wants_json
 from collective.core.errors import Misconfigured, Refused
+from collective.core.printable import exact_text
 from collective.core.sizes import format_count
 from collective.daemon.joining import displaced_machine, enrol
 from collective.daemon.runtime import run
@@ -107,7 +108,7 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:
     counts = fields_of(found, "contents_elsewhere", "contents_lost", "unknown_reason")
-    paths = [path.decode(errors="surrogateescape") for path in found.lost_paths]
+    paths = [exact_text(path) for path in found.lost_paths]
     print_result({"name": name, "revoked": False, **counts, "lost_paths": paths})
     say(f"Revoking {name} means:")
     if found.unknown_reason:

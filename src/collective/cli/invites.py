@@ -13,6 +13,7 @@ from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
 from collective.core.errors import Refused
+from collective.core.printable import exact_text
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
 from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
@@ -197,7 +198,7 @@ def _id_of(which: str) -> bytes:
 
 
 def _grant_dict(grant: admission_pb2.InviteGrant) -> dict[str, object]:
-    return {"path": grant.path.decode(errors="replace"), "rights": _right_names(grant.rights)}
+    return {"path": exact_text(grant.path), "rights": _right_names(grant.rights)}
 
 
 def _as_dict(info: admission_pb2.InviteInfo) -> dict[str, object]:

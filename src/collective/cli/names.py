@@ -13,6 +13,7 @@ from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, place_of, places_of, stream
 from collective.cli.printing import fields_of, json_option, note, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
+from collective.core.printable import exact_text
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -73,7 +74,7 @@ def _file_line(info: control_pb2.FileInfo, top: bytes, long: bool) -> str:
 
 def _file_dict(info: control_pb2.FileInfo) -> dict[str, object]:
     return {
-        "path": info.path.decode(errors="surrogateescape"),
+        "path": exact_text(info.path),
         "directory": stat.S_ISDIR(info.mode),
         **fields_of(info, "mode", "size_bytes", "mtime_nanoseconds", "inode", "owner"),
         "version": info.version_id.hex(),

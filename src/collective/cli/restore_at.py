@@ -10,6 +10,7 @@ from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import note, print_result, say, say_lines
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
+from collective.core.printable import exact_text
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
 
@@ -38,7 +39,7 @@ def restore_at(home: HomeFolder, address: str, destination: str, change: control
         ("later", later, "remove" if change.delete else "keep"),
     ):
         if change.dry_run:
-            document[f"{key}_paths"] = [path.decode(errors="surrogateescape") for path in paths.first]
+            document[f"{key}_paths"] = [exact_text(path) for path in paths.first]
             say_lines(f"{verb:<8} {shown_name(path, change.owner)}" for path in paths.first)
             if paths.count > len(paths.first):
                 say(f"{verb:<8} {paths.count - len(paths.first):,} more")

@@ -20,6 +20,7 @@ from collective.cli.report_text import (
     transfer_line,
 )
 from collective.core.errors import NotFound, Refused
+from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.health.component_findings import REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
@@ -188,7 +189,7 @@ def _table(rows: Sequence[tuple[str, ...]]) -> None:
 
 def _store_dict(info: control_pb2.DataStoreInfo) -> dict[str, Any]:
     return {
-        "path": info.path.decode(errors="replace"),
+        "path": exact_text(info.path),
         **fields_of(info, "owner", "readable", "size_bytes", "stored_bytes"),
         "quota_bytes": info.limits.quota_bytes,
     }
@@ -224,7 +225,7 @@ def _set_pin(address: str, *, undo: bool) -> None:
     found = call(home, request, control_pb2.PinReply, LARGE_CHANGE_SECONDS, need_running=True)
     pins = [
         {
-            "path": one.path.decode(errors="replace"),
+            "path": exact_text(one.path),
             **fields_of(one, "owner", "files", "size_bytes", "missing_files", "missing_bytes", "reason"),
             "popular": one.is_popular,
         }

@@ -22,6 +22,7 @@ from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import CollectiveError, NotFound, Refused
+from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -151,7 +152,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
 
 def _item_dict(item: control_pb2.RemovedItem) -> dict[str, object]:
     return {
-        "path": item.path.decode(errors="surrogateescape"),
+        "path": exact_text(item.path),
         **fields_of(item, "directory", "removed_nanoseconds", "keep_seconds", "files", "size_bytes", "actor"),
     }
 

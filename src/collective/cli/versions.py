@@ -25,6 +25,7 @@ from collective.cli.printing import fields_of, json_option, note, print_result, 
 from collective.cli.restore_at import restore_at
 from collective.cli.times import at_option, shown_moment
 from collective.core.errors import NotFound, Unreachable
+from collective.core.printable import exact_text
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.daemon.home_folder import HomeFolder
@@ -209,7 +210,7 @@ def pending(
     print_result(result | ({"incomplete": True} if unreadable else {}))
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
-        path = change.path.decode(errors="backslashreplace")
+        path = exact_text(change.path)
         say(f"{change.number:>8}  {change.change:<8} {with_owner(path, change.owner)}  {change.state}{reason}")
     for journal in journals:
         say_lines(unsent_lines(journal))
@@ -289,7 +290,7 @@ def _change_dict(change: control_pb2.PendingChange) -> dict[str, object]:
     return {
         "number": change.number,
         "owner": change.owner,
-        "path": change.path.decode(errors="replace"),
+        "path": exact_text(change.path),
         **fields_of(change, "change", "state", "reason", "staged_milliseconds"),
     }
 

@@ -13,7 +13,15 @@ def printable(text: str, keep: str = "") -> str:
     """
     if text.isprintable():
         return text
-    return "".join(
-        letter if letter.isprintable() or letter in keep else letter.encode("unicode_escape", "replace").decode()
-        for letter in text
-    )
+    return "".join(letter if letter.isprintable() or letter in keep else _escaped(letter) for letter in text)
+
+
+def exact_text(name: bytes) -> str:
+    """A name for `--json`, whatever the locale: a byte that is not UTF-8 becomes a lone surrogate (PEP 383)."""
+    return name.decode(errors="surrogateescape")
+
+
+def _escaped(letter: str) -> str:
+    if "\udc80" <= letter <= "\udcff":
+        return letter.encode(errors="surrogateescape").decode(errors="backslashreplace")
+    return letter.encode("unicode_escape", "replace").decode()

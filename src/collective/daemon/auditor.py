@@ -11,6 +11,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from collective.catalog import DataStore
+from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.operations import RENAME_EXCHANGE, ROOT_NUMBER
 from collective.core.errors import CollectiveError, Refused
@@ -170,7 +171,7 @@ def _removals(
         while parent != ROOT_NUMBER and parent not in names:
             place = places[parent] = places.get(parent) or tree.last_place(store, parent)
             names[parent], parent = place[1], place[0]
-        return b"/".join([store.path, *reversed(names.values()), name]).decode(errors="replace")
+        return path_text(b"/".join([store.path, *reversed(names.values()), name]))
 
     for operation, outcome in reversed(done):
         by, move, is_applied = operation.actor or caller, operation.rename, outcome.outcome == submit_pb2.APPLIED

@@ -30,6 +30,7 @@ from collective.admission.join_by_code import (
     take_new_key,
 )
 from collective.catalog import maintenance
+from collective.catalog.models import path_text
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
@@ -235,7 +236,7 @@ async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozens
 
         def readable() -> dict[bytes, str]:
             stores = context.catalog.reader.datastores()
-            return {store.feed_id: store.path.decode(errors="replace") for store in stores if store.readable}
+            return {store.feed_id: path_text(store.path) for store in stores if store.readable}
 
         def granted() -> set[bytes]:
             reader = context.catalog.reader

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from collective.catalog import Catalog
 from collective.catalog.invites import invites_of
+from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
@@ -33,7 +34,7 @@ def access_document(catalog: Catalog, now: float, sent: Mapping[str, SentBytes])
                 "max_uses": found.terms.max_uses,
                 "guests": list(found.guests),
                 "gives": [
-                    {"path": grant.path.decode(errors="replace"), "rights": _right_names(grant.rights)}
+                    {"path": path_text(grant.path), "rights": _right_names(grant.rights)}
                     for grant in found.terms.grants
                 ],
             }
@@ -68,7 +69,7 @@ def _grants(reader: Reader, now: float) -> Iterator[dict[str, object]]:
                 continue
             seen.add(grant.id)
             yield {
-                "path": grant.path.decode(errors="replace"),
+                "path": path_text(grant.path),
                 "subject": grant.subject,
                 "rights": _right_names(grant.rights),
                 "until": until,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from collective.catalog import holdings
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
@@ -181,7 +182,7 @@ def storage_note(reader: Reader, nodes: Sequence[NodeRecord], embedded_log: str)
 def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Finding]:
     """For a home that is nearly full, by DataStore: how many other homes its files need to move."""
     for store_id, homes in stuck.items():
-        path = reader.store(store_id).path.decode(errors="replace")
+        path = path_text(reader.store(store_id).path)
         few = "no other home answers and has" if homes == 1 else f"fewer than {homes} other homes answer and have"
         yield Finding(
             "note",
@@ -457,7 +458,7 @@ def lost_files(writer: FeedWriter) -> list[str]:
 
 def _paths_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> list[str]:
     tree = writer.reader.tree.committed()
-    return [tree.path_of_version(*version).decode(errors="replace") for version in versions]
+    return [path_text(tree.path_of_version(*version)) for version in versions]
 
 
 def checking_findings(copies: int) -> Iterable[Finding]:

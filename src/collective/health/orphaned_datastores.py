@@ -19,7 +19,7 @@ def missing_snapshot_findings(reader: Reader) -> Iterator[Finding]:
     removed = reader.removed_members()
     for store in reader.datastores():
         if store.owner in removed and not store.is_deleted and lacks_snapshot(reader, store.feed_id):
-            name = f"{store.path.decode(errors='replace')}@{store.owner}"
+            name = f"{path_text(store.path)}@{store.owner}"
             yield Finding(
                 "warning",
                 f"{name} is incomplete here: its snapshot has not arrived, and its owner was removed",

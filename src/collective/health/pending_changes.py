@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
 from collective.catalog.commit.conflicts import list_conflicts
+from collective.catalog.models import path_text
 from collective.core.sizes import format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.health.finding import Finding
@@ -120,7 +121,7 @@ class ChangesReport:
 
     def _shown(self, store_id: bytes, path: bytes) -> str:
         top = self.catalog.reader.store(store_id).path
-        return (top + b"/" + path if path else top).decode(errors="replace")
+        return path_text(top + b"/" + path if path else top)
 
 
 def _journal_finding(journal: UnsentJournal) -> Finding:

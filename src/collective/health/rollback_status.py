@@ -8,6 +8,7 @@ from typing import Any
 
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.late_answers import has_returned_entries
 from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
@@ -73,7 +74,7 @@ def lost_changes_findings(reader: Reader, now: float) -> Iterator[Finding]:
     """For a week after a loss; `now` in seconds since 1970."""
     deleted = {store.feed_id for store in reader.own_datastores() if store.is_deleted}
     if feeds := set(feeds_with_lost_entries(reader, now - SHOWN_SECONDS)) - deleted:
-        paths = {store.feed_id: store.path.decode(errors="replace") for store in reader.datastores()}
+        paths = {store.feed_id: path_text(store.path) for store in reader.datastores()}
         names = ", ".join(sorted({paths.get(feed_id, "a DataStore that was created since") for feed_id in feeds}))
         yield Finding(
             "warning",
@@ -108,5 +109,5 @@ def _feed_in_words(writer: FeedWriter, feed_id: bytes) -> str:
             return f"the feed of {member.domain}"
     for store in writer.reader.datastores():
         if store.feed_id == feed_id:
-            return f"{store.path.decode(errors='replace')}@{store.owner}"
+            return f"{path_text(store.path)}@{store.owner}"
     return f"a feed that is not known here any more ({feed_id.hex()[:12]})"

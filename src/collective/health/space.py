@@ -59,7 +59,7 @@ class ReturningSpace:
     def _read(self) -> _Outlook:
         endings, earlier = list[dict[str, Any]](), Counter[bytes]()
         for store in self.catalog.reader.own_datastores():
-            path = store.path.decode(errors="replace")
+            path = path_text(store.path)
             for seconds, size_bytes in endings_of(self.catalog.writer, store) if store.readable else ():
                 if seconds is not None:
                     endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})
@@ -105,7 +105,7 @@ class ReturningSpace:
         for store in self.catalog.reader.datastores():
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:
-                path = store.path.decode(errors="replace")
+                path = path_text(store.path)
                 yield Finding(
                     "warning",
                     f"removed files and earlier versions in {path} take {format_size(size_bytes)}; beyond its quota of"

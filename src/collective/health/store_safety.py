@@ -12,6 +12,7 @@ from collective.catalog import Catalog, DataStore, Reader
 from collective.catalog.feeds.followers import followers_without_snapshot
 from collective.catalog.file_counts import StoreCounts
 from collective.catalog.key_backups import key_backup
+from collective.catalog.models import path_text
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.snapshots.kept import hosted_copies
@@ -87,7 +88,7 @@ class StoreSafety:
 
     @property
     def path(self) -> str:
-        return self.store.path.decode(errors="replace")
+        return path_text(self.store.path)
 
     @property
     def address(self) -> str:

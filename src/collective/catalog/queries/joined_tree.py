@@ -13,6 +13,7 @@ import struct
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from collective.catalog.models import (
@@ -23,6 +24,7 @@ from collective.catalog.models import (
     content_in,
     folder_entries,
     leading_folder,
+    lookalike_hint,
     path_text,
 )
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
@@ -248,7 +250,8 @@ class JoinedTree:
                 if node.ino in self.committed().namespace.synthetic:
                     with suppress(NotFound):  # refused in a DataStore of which only what is granted inside it is shown
                         check_readable(self.datastore_at(path, owner)[0], self._reader.own_domain)
-                raise NotFound(f"there is no {path_text(path)}") from None
+                hint = lookalike_hint(name, partial(self.lookup, node.ino))
+                raise NotFound(f"there is no {path_text(path)}", hint) from None
         return node
 
     def path_of(self, store: DataStore, number: int) -> bytes:

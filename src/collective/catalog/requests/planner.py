@@ -11,13 +11,14 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from blake3 import blake3
 
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.commit.preconditions import content_of, expectation_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, is_damaged, path_text
+from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, is_damaged, lookalike_hint, path_text
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.state.kept_files import has_housekeeping_name
@@ -232,7 +233,8 @@ class Planner:
                 if not existing.is_directory:
                     raise Conflict(f"{self.shown(names[:depth])} is not a folder")
             elif made is None and not make:
-                raise NotFound(f"there is no folder {self.shown(names[:depth])}")
+                hint = lookalike_hint(name, partial(self.child, number))
+                raise NotFound(f"there is no folder {self.shown(names[:depth])}", hint)
             number = existing.number if existing is not None else made or self.create(number, name, DIRECTORY_MODE)
             self._directories[tuple(names[:depth])] = number
         return number
@@ -266,7 +268,7 @@ class Planner:
         parent = self.directory(names[:-1], make=False)
         node = self.child(parent, names[-1])
         if node is None:
-            raise NotFound(f"there is no {shown_path(path)}")
+            raise NotFound(f"there is no {shown_path(path)}", lookalike_hint(names[-1], partial(self.child, parent)))
         self.same_store(path, node)
         return parent, node
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.commit.refused_files import refusal_reasons
+from collective.catalog.models import path_text
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
@@ -338,7 +339,7 @@ class _Put:
         aside = conflict_path(path, self.side.reader.own_domain, self.side.fetcher.clock.wall())
         move = control_pb2.MovePath(source=path, destination=aside, owner=self.owner)
         await self.control.call(new_commit(move_path=move), control_pb2.CommitReply)
-        self.result.notes.append(f"{RENAMED_ASIDE}: {aside.decode(errors='replace')}")
+        self.result.notes.append(f"{RENAMED_ASIDE}: {path_text(aside)}")
 
     async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
         """Store the files, portion by portion. One portion is committed while the next is uploaded."""
@@ -509,7 +510,7 @@ class _Put:
         existing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
         if existing and existing.is_directory and not file.follows_link:
             raise Conflict(
-                f"{file.path.decode(errors='replace')} is a folder in the library",
+                f"{path_text(file.path)} is a folder in the library",
                 "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again"
                 + ("" if self.options.exact else "; or see --exact in `collective put --help`"),
             )

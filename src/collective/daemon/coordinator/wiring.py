@@ -9,6 +9,7 @@ from functools import cached_property
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.catalog.feeds import rollback_check
+from collective.catalog.models import path_text
 from collective.catalog.proofs import failed_members
 from collective.core.errors import CollectiveError
 from collective.daemon.audit_log import AuditLog
@@ -181,7 +182,7 @@ class CoordinatorServices:
             path = self.context.catalog.reader.tree.committed().path_of_version(store_id, version_id)
         except CollectiveError:
             return ""
-        return path.decode(errors="replace")
+        return path_text(path)
 
     def _reach_service(self) -> ReachService:
         context, inbound = self.context, self.inbound

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from collective.catalog.models import Node, leading_folder
+from collective.catalog.models import Node, leading_folder, path_text
 from collective.catalog.tree.namespace import NUMBER_BITS, ROOT_INO
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import NotFound, Refused
@@ -109,7 +109,7 @@ class Trash:
             with suppress(NotFound):
                 self._tree.lookup(real, name)
                 return real
-        raise NotFound(f"there is no {name.decode(errors='replace')} in the trash")
+        raise NotFound(f"there is no {path_text(name)} in the trash")
 
     def path(self, ino: int) -> tuple[bytes, ...]:
         """Where the real folders lie below the tops of their DataStores."""

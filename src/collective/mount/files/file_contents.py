@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, path_text
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_VERSION_PAGES
 from collective.core.observe import Observer
@@ -297,7 +297,7 @@ class FileContents:
                 level = await self._committer.await_level(store.feed_id, version_id, "two", LEVEL_SECONDS)
         except (Unreachable, TimeoutError) as error:
             reason = str(error)
-        path = store.path.decode(errors="replace")
+        path = path_text(store.path)
         refusal = await self._rules.refusal_of(store, node)
         if level == "two" and refusal is None:
             self.unreplicated_syncs.pop(path, None)

@@ -23,7 +23,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyfuse3
 
-from collective.catalog.models import Node
+from collective.catalog.models import Node, path_text
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
@@ -148,7 +148,7 @@ class Operations(pyfuse3.Operations):
             return
         self._logged_at[operation, reason] = now
         kind, hint = type(error).__name__, error.hint if isinstance(error, CollectiveError) else ""
-        path = self._path_asked(handler, asked).decode(errors="replace")
+        path = path_text(self._path_asked(handler, asked))
         self._observer.error("mount.call_failed", operation=operation, path=path, kind=kind, reason=reason, hint=hint)
 
     def _path_asked(self, handler: Callable[..., object], asked: Sequence[Any]) -> bytes:

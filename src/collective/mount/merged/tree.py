@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, TypeVar
 from blake3 import blake3
 
 from collective.catalog import DataStore, Inline, Node, Reader, VersionReference, located
+from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
@@ -423,7 +424,7 @@ class MergedTree:
     def _plan_of(self, ino: int, name: bytes, place: tuple[bytes, ...], inos: Sequence[int]) -> _Plan:
         origins = self._origins()
         if not origins:
-            paths = ", ".join(path.decode(errors="replace") for path, _ in self._paths)
+            paths = ", ".join(path_text(path) for path, _ in self._paths)
             raise Refused(f"no DataStore at {paths} can be read from here", "see them: collective datastore list")
         for origin in origins:
             if not origin.is_readable and place[: len(origin.names)] == tuple(map(name_key, origin.names)):

@@ -22,6 +22,7 @@ from functools import partial
 from types import TracebackType
 
 from collective.catalog import Reader
+from collective.catalog.models import path_text
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused, Unreachable
@@ -539,7 +540,7 @@ class WriteBack:
         """Raises: Refused if a program has a file at a command's paths open for writing."""
         for ino in filter(PathScope(self._library, request).has_inode, self.dirty.writers):
             _, name = self._library.tree.place_of(ino) or (0, b"a file")
-            raise Refused(f"a program has {name.decode(errors='replace')} open for writing")
+            raise Refused(f"a program has {path_text(name)} open for writing")
 
     async def flush_paths(self, request: control_pb2.FlushMountsRequest) -> None:
         """Return when the home's database shows what programs have done so far at a command's paths. Later changes are

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from collective.catalog import DataStore, Reader, located
 from collective.catalog.commit.outbox import change_word, changed_path
 from collective.catalog.commit.preconditions import CommitView
+from collective.catalog.models import path_text
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import CollectiveError, NotFound
@@ -53,7 +54,7 @@ def describe(
         reason, hint = (one.failure.message, one.failure.hint) if one.failure is not None else ("", "")
         if number := numbers.get((one.store_id, one.number), 0):
             hint = f"{hint or 'the change is retried'}; to give it up: collective pending --discard {number}"
-        shown = path.decode(errors="backslashreplace")
+        shown = path_text(path)
         listed.append(ChangeDescription(change, shown, owner, one.size_bytes, reason, hint, number))
     return listed
 
