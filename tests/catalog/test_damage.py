@@ -15,7 +15,7 @@ from support.reports import status_service
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import outbox
-from collective.catalog.database.damage import forget_damage, recorded_damage
+from collective.catalog.database.damage import begin_recheck, end_recheck, recorded_damage
 from collective.catalog.feeds.store_keys import missing_wraps
 from collective.catalog.models import Inline, is_damaged
 from collective.catalog.snapshots.create import fold
@@ -143,7 +143,9 @@ async def test_a_malformed_page_is_reported_and_logged_once(federation: TestFede
             await taker.take(alice.own_domain, store, alice.writer.entries_after(store, 0))
     assert bob.observer.event.call_count == 1
     assert is_reported(bob)
-    forget_damage(bob.database.path)
+    assert begin_recheck(bob.database.path)
+    assert "being checked" in recorded_damage(bob.database.path).message
+    end_recheck(bob.database.path)
     assert not is_reported(bob)
 
 

@@ -83,16 +83,19 @@ def test_a_mount_refuses_the_content_and_replaces_it(alice: Home, tmp_path: Path
     assert sorted(os.listdir(notes)) == ["a", "c"]
 
 
-def test_doctor_finds_the_damage_and_status_reports_it_until_a_restart(alice: Home, original: Path) -> None:
+def test_doctor_finds_the_damage_and_status_reports_it_until_it_is_repaired(alice: Home, original: Path) -> None:
     assert "is broken" not in alice.ok("status").out
     outcome = alice.run("doctor")
     assert outcome.code == 1
     assert "is broken: a small file differs from its checksum" in outcome.out
     assert alice.ok("status").out.startswith("HEALTH_ERR: the database")
+    alice.stop()
+    alice.start()
+    wait_for(lambda: "is broken: a small file differs" in alice.ok("status").out, "the check after the start")
 
     for name in "abc":
         alice.ok("put", original, f"/media/notes/{name}")
     alice.stop()
     alice.start()
     assert "no damage found" in alice.run("doctor").out
-    assert "is broken" not in alice.ok("status").out
+    wait_for(lambda: " broken" not in alice.ok("status").out, "the check after the start")

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from collective.catalog.models import path_text
 from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import Refused
 from collective.wire import feed_pb2
@@ -84,7 +83,7 @@ def judge(
         if has_expired(grant, now):
             ended = True
             continue
-        return Verdict(True, f"{grant.subject} may {name} in {path_text(where)}")
+        return Verdict(True, f"{grant.subject} may {name} in {where.decode(errors='backslashreplace')}")
     if ended:
         return Verdict(False, f"the grant of {name} to {subject} has ended")
     return Verdict(False, f"{name} was not granted to {subject}")

@@ -6,12 +6,14 @@ import asyncio
 import json
 import math
 import os
+import threading
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
 from collective.catalog import Catalog
-from collective.catalog.database.damage import forget_damage
+from collective.catalog.database.damage import begin_recheck, end_recheck
+from collective.catalog.state.integrity import check_database
 from collective.core.clock import Clock
 from collective.core.disk_threads import ElasticPool
 from collective.core.errors import Misconfigured
@@ -58,7 +60,6 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
         adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
-        forget_damage(home.database)
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
@@ -188,11 +189,29 @@ def _network_jobs(parts: CoordinatorServices, server: DataServer, here: feed_pb2
         yield parts.local_discovery.run(host, port, data_port)
 
 
+async def _recheck_database(home: Home, observer: Observer) -> None:
+    """Look for the damage that was recorded before this start; what is found is recorded anew."""
+    is_stopping = threading.Event()
+
+    def check() -> None:
+        with home.reading() as reader:
+            check_database(reader, is_stopping.is_set)
+
+    try:
+        with guarded(observer, "database check"):
+            await asyncio.to_thread(check)
+        end_recheck(home.database)
+    finally:
+        is_stopping.set()
+
+
 def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     """The jobs that keep the library whole and watch over it. Figures are the seconds between two rounds."""
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
     look = partial(parts.status.look, fresh=False)
     health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
+    if begin_recheck(context.home.database):
+        yield _recheck_database(context.home, context.observer)
     yield parts.watch.run()
     yield health.run()
     yield at_changes(catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0)
