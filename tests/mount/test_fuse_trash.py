@@ -46,6 +46,8 @@ async def test_what_goes_to_the_trash_comes_back_in_every_datastore(need_fuse: N
         assert sorted(os.listdir(trash / "files")) == ["folder", "note", "note.2"]
         assert sorted(os.listdir(trash / "info")) == ["folder.trashinfo", "note.2.trashinfo", "note.trashinfo"]
         assert "Path=backups/note\n" in (trash / "info" / "note.2.trashinfo").read_text()
+        assert os.listdir(next(library.glob("backups/.Trash-*/info"))) == ["note.2.trashinfo"]
+        assert sorted(os.listdir(next(library.glob("media/.Trash-*/info")))) == ["folder.trashinfo", "note.trashinfo"]
         assert (trash / "files" / "note.2").read_text() == "backups"
         assert (trash / "files" / "folder" / "deep" / "film").read_text() == "film"
         os.rename(trash / "files" / "note.2", library / "backups" / "note")
@@ -60,3 +62,69 @@ async def test_what_goes_to_the_trash_comes_back_in_every_datastore(need_fuse: N
             library = Path(folder) / "mount"
             await gio_trash(*await away(prepare, library))
             await away(check, library)
+
+
+def names_in_datastores(library: Path) -> list[str]:
+    """Files in the trash folders that other homes get, as DataStore/part/name."""
+    found = (path.relative_to(library).parts for path in library.glob("*/.Trash-*/**/*") if path.is_file())
+    return sorted("/".join([store, *rest]) for store, _, *rest in found)
+
+
+@pytest.mark.parametrize("order", ["note first", "note by rename", "content last", "replaced last"])
+async def test_a_note_lies_in_the_datastore_of_its_file_alone(need_fuse: None, tmp_path: Path, order: str) -> None:
+    """It names the file's path. The orders are those of trash-cli and KDE, GLib, Qt 5, and older GLib."""
+    library, text = tmp_path / "mount", "[Trash Info]\nPath=backups/a%20b/secret\nDeletionDate="
+    trash = library / ".Trash-0"
+    note, temporary = trash / "info" / "secret.trashinfo", trash / "info" / "secret.trashinfo.X1"
+
+    def by_rename() -> None:
+        temporary.write_text(text)
+        temporary.rename(note)
+
+    def work() -> None:
+        (library / "backups" / "a b").mkdir()
+        (library / "backups" / "a b" / "secret").write_text("secret")
+        with open(note, "x") as file:
+            if order == "note first":
+                print(text, file=file, flush=True)
+            elif order == "note by rename":
+                by_rename()
+            assert os.listdir(trash / "info") == [note.name]
+            assert names_in_datastores(library) == []
+            with pytest.raises(FileExistsError):
+                note.touch(exist_ok=False)
+            os.rename(library / "backups" / "a b" / "secret", trash / "files" / "secret")
+            if order == "content last":
+                file.write(text)
+        if order == "replaced last":
+            by_rename()
+        assert note.read_text().startswith(text)
+        assert note.stat().st_size == len(note.read_bytes())
+        assert names_in_datastores(library) == ["backups/files/secret", "backups/info/secret.trashinfo"]
+        assert list(library.glob("media/.Trash-*")) == []
+
+    async with serving(tmp_path, "--uvloop"):
+        await away(work)
+
+
+async def test_emptying_the_trash_as_gnome_and_kde_do(need_fuse: None, tmp_path: Path) -> None:
+    library, trash = tmp_path / "mount", tmp_path / "mount" / ".Trash-0"
+
+    def work() -> None:
+        for store in ("media", "backups"):
+            (library / store / "old").write_text(store)
+            (trash / "info" / f"{store}.trashinfo").write_text("[Trash Info]")
+            os.rename(library / store / "old", trash / "files" / store)
+            (trash / "directorysizes.aB3").write_text(f"4096 1 {store}")
+            os.rename(trash / "directorysizes.aB3", trash / "directorysizes")
+            assert (trash / "directorysizes").read_text() == f"4096 1 {store}"
+            os.rename(trash / "files" / store, trash / "expunged" / store)
+            os.unlink(trash / "info" / f"{store}.trashinfo")
+        assert names_in_datastores(library) == ["backups/expunged/backups", "media/expunged/media"]
+        (trash / "info" / "given up.trashinfo").touch()
+        for path in (*trash.glob("*/*"), trash / "directorysizes"):
+            path.unlink()
+        assert [path for path in trash.rglob("*") if not path.is_dir()] == []
+
+    async with serving(tmp_path, "--uvloop"):
+        await away(work)

@@ -142,5 +142,5 @@ async def test_what_is_put_into_the_trash_is_listed_in_its_real_folder(home: Hom
     await create(mount, top(mount), b"film")
     assert names(mount, top(mount)) == [b"film"]
     info = files.lookup(files.lookup(files.root_ino, b".Trash-1000").ino, b"info")
-    await create(mount, info.ino, b"film.trashinfo")
+    await create(mount, info.ino, b"other")
     assert names(mount, top(mount)) == [b".Trash-1000-alice", b"film"]

@@ -8,8 +8,9 @@ different homes that have the same number.
     .Trash-1000              shows .Trash-1000-alice              of every DataStore
     .Trash-1000/files        shows .Trash-1000-alice/files        of every DataStore
     .Trash-1000/info         shows .Trash-1000-alice/info         of every DataStore
+    .Trash-1000/expunged     likewise: GNOME renames files into it before it deletes them
 
-The three are there for every user, and listed nowhere: real folders come with the first file that is trashed.
+These are there for every user, and listed nowhere: real folders come with the first file that is trashed.
 
 Source: freedesktop.org Trash specification 1.0, "Trash directories".
 """
@@ -18,25 +19,24 @@ from __future__ import annotations
 
 import re
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from collective.catalog.models import Node, leading_folder, path_text
-from collective.catalog.tree.namespace import NUMBER_BITS, ROOT_INO
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.namespace import ROOT_INO
 from collective.core.errors import NotFound, Refused
-from collective.mount.changes.operations import NewInode
 
 TRASH_NAME = re.compile(rb"\.Trash-(0|[1-9][0-9]{0,9})")
-PARTS = (b"", b"files", b"info")
+PARTS = (b"", b"files", b"info", b"expunged")
+TOP, FILES, INFO = range(3)
 PART_BITS = 2
 FIRST_INO = 1 << 36  # below the numbers of folders that only lead to DataStores (catalog's namespace)
 LAST_INO = FIRST_INO + (1 << 32 + PART_BITS) - 1
 
 
 class TrashFolder(NamedTuple):
-    """One of a user's three folders; `part` is an index of PARTS."""
+    """One of a user's folders; `part` is an index of PARTS."""
 
     uid: int
     part: int
@@ -45,19 +45,25 @@ class TrashFolder(NamedTuple):
     def ino(self) -> int:
         return FIRST_INO + (self.uid << PART_BITS) + self.part
 
+    def sibling(self, part: int) -> int:
+        """The ino of another folder of the same user."""
+        return self._replace(part=part).ino
+
 
 def is_trash(ino: int) -> bool:
     """Whether an inode is one of the folders that show the trash of all DataStores."""
     return FIRST_INO <= ino <= LAST_INO
 
 
-def _folder(ino: int) -> TrashFolder:
+def trash_folder(ino: int) -> TrashFolder:
+    """Which one an inode is for which `is_trash` holds."""
     return TrashFolder((ino - FIRST_INO) >> PART_BITS, (ino - FIRST_INO) & ((1 << PART_BITS) - 1))
 
 
 class Tree(Protocol):
     """The tree in which the real folders lie."""
 
+    def get(self, ino: int) -> Node: ...
     def lookup(self, parent_ino: int, name: bytes) -> Node: ...
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]: ...
     def tops(self) -> Sequence[int]:
@@ -71,9 +77,11 @@ class Trash:
     def __init__(self, tree: Tree, member: str) -> None:
         self._tree = tree
         self._member = member.encode()
+        self.drafts: dict[tuple[int, bytes], int] = {}
+        """(ino of the folder, name) -> ino of a file that is in no DataStore yet (mount/changes/trash_places)."""
 
     def get(self, ino: int) -> Node:
-        return leading_folder(ino)._replace(mode=stat.S_IFDIR | 0o700, uid=_folder(ino).uid)
+        return leading_folder(ino)._replace(mode=stat.S_IFDIR | 0o700, uid=trash_folder(ino).uid)
 
     def of_user(self, name: bytes) -> Node | None:
         """The folder that a name at the top of the mount means."""
@@ -84,28 +92,33 @@ class Trash:
 
     def lookup(self, ino: int, name: bytes) -> Node:
         """Raises: NotFound."""
-        folder = _folder(ino)
+        folder = trash_folder(ino)
         if not folder.part and name in PARTS[1:]:
-            return self.get(folder._replace(part=PARTS.index(name)).ino)
-        return self._tree.lookup(self.folder_with(ino, name), name)
+            return self.get(folder.sibling(PARTS.index(name)))
+        return self._draft(ino, name) or self._tree.lookup(self.folder_with(ino, name), name)
+
+    def _draft(self, ino: int, name: bytes) -> Node | None:
+        with suppress(KeyError, Refused):  # its inode number is one of a DataStore, which may have become unreadable
+            return self._tree.get(self.drafts[ino, name])
+        return None
 
     def parent(self, ino: int) -> int:
-        folder = _folder(ino)
-        return folder._replace(part=0).ino if folder.part else ROOT_INO
+        folder = trash_folder(ino)
+        return folder.sibling(TOP) if folder.part else ROOT_INO
 
     def list(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, Node]]:
-        folder = _folder(ino)
-        found: dict[bytes, Node] = {}
+        folder = trash_folder(ino)
+        found = {name: draft for _, name in self.drafts if (draft := self._draft(ino, name))}
         for real in self._real(folder):
             found.update((name, node) for name, node in self._tree.list(real, after, limit) if name not in found)
         if not folder.part:
             for part, name in enumerate(PARTS[1:], 1):
-                found[name] = self.get(folder._replace(part=part).ino)
+                found[name] = self.get(folder.sibling(part))
         return sorted((name, node) for name, node in found.items() if name > after)[:limit]
 
     def folder_with(self, ino: int, name: bytes) -> int:
         """The real folder that has this name of a trash folder. Raises: NotFound."""
-        for real in self._real(_folder(ino)):
+        for real in self._real(trash_folder(ino)):
             with suppress(NotFound):
                 self._tree.lookup(real, name)
                 return real
@@ -113,7 +126,7 @@ class Trash:
 
     def path(self, ino: int) -> tuple[bytes, ...]:
         """Where the real folders lie below the tops of their DataStores."""
-        folder = _folder(ino)
+        folder = trash_folder(ino)
         top = b".Trash-%d-%s" % (folder.uid, self._member)
         return (top, PARTS[folder.part]) if folder.part else (top,)
 
@@ -124,42 +137,3 @@ class Trash:
                 for name in self.path(folder.ino):
                     ino = self._tree.lookup(ino, name).ino
                 yield ino
-
-
-class TrashPlaces:
-    """Finds, and makes, the real folder for a change in one of a trash's folders. `make` is mkdir(2)."""
-
-    def __init__(self, trash: Trash, tree: Tree, make: Callable[[int, bytes, NewInode], Awaitable[Node]]) -> None:
-        self._trash = trash
-        self._tree = tree
-        self._make = make
-
-    def existing(self, parent_ino: int, name: bytes) -> int:
-        """The directory in which a name stands: `parent_ino` itself unless that shows a trash. Raises: NotFound."""
-        return self._trash.folder_with(parent_ino, name) if is_trash(parent_ino) else parent_ino
-
-    async def for_new(self, parent_ino: int, name: bytes, beside: int | None = None) -> int:
-        """The real directory for a new name; in the DataStore of the inode `beside`, if given.
-
-        Raises: what `make` raises.
-        """
-        if not is_trash(parent_ino):
-            return parent_ino
-        with suppress(NotFound):
-            return self._trash.folder_with(parent_ino, name)
-        tops = self._tree.tops() if beside is None else [beside >> NUMBER_BITS << NUMBER_BITS | ROOT_NUMBER]
-        if not tops:
-            return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores
-        ino = tops[0]
-        for part in self._trash.path(parent_ino):
-            ino = await self._directory(ino, part, _folder(parent_ino).uid)
-        return ino
-
-    async def _directory(self, parent_ino: int, name: bytes, uid: int) -> int:
-        try:
-            return self._tree.lookup(parent_ino, name).ino
-        except NotFound:
-            try:
-                return (await self._make(parent_ino, name, NewInode(stat.S_IFDIR | 0o700, uid, 0))).ino
-            except FileExistsError:
-                return self._tree.lookup(parent_ino, name).ino

@@ -29,7 +29,8 @@ from collective.mount.changes.operations import (
     with_storable_times,
 )
 from collective.mount.changes.store_rules import StoreRules
-from collective.mount.changes.trash import TrashPlaces
+from collective.mount.changes.trash import is_trash
+from collective.mount.changes.trash_places import Contents, TrashPlaces
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.pipeline import WriteBack
@@ -40,7 +41,7 @@ SEEN_POLLS = 200
 SHOWN_POLL_SECONDS = 0.01  # between two checks whether a compare-and-set change is in the database
 
 
-class FilesByIno(Protocol):
+class FilesByIno(Contents, Protocol):
     """What changes of names need of `mount.files.open_files.OpenFiles`."""
 
     def is_open(self, ino: int) -> bool: ...
@@ -76,7 +77,7 @@ class TreeChanges:
         self._rules = rules
         self._wall_ns = wall_ns
         self.revision = view.revision
-        self._places = TrashPlaces(view.trash, view, self.make)
+        self._places = TrashPlaces(view, self, files, numbers, wall_ns)
 
     # ------------------------------------------------------------------ names
 
@@ -84,7 +85,10 @@ class TreeChanges:
         """Create, mkdir, mknod, symlink. Raises: EEXIST, ENOENT, …"""
         if len(new.symlink_target) > MAXIMUM_TARGET_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
-        parent_ino = await self._places.for_new(parent_ino, name)
+        if is_trash(parent_ino):
+            if stat.S_ISREG(new.mode) and self._places.needs_draft(parent_ino, name):
+                return await self._places.make_draft((parent_ino, name), new)
+            parent_ino = await self._places.for_new(parent_ino, name)
         parent = self._directory(parent_ino)
         store = self._view.writable_store(parent, of_names=True)
         number = await self._numbers.take(store)
@@ -143,6 +147,8 @@ class TreeChanges:
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""
+        if (draft := self._places.discard_draft((parent_ino, name))) is not None:
+            return draft
         parent_ino = self._places.existing(parent_ino, name)
         parent = self._directory(parent_ino)
         store = self._view.writable_store(parent, of_names=True)
@@ -180,8 +186,10 @@ class TreeChanges:
         …"""
         if flags not in (0, RENAME_NO_REPLACE, RENAME_EXCHANGE):
             raise OSError(errno.EINVAL, "an unknown kind of rename")
+        if await self._places.rename_draft(old, new, flags):
+            return None
         old = self._places.existing(*old), old[1]
-        new = await self._places.for_new(*new, old[0]), new[1]
+        new = await self._places.for_new(*new, *old), new[1]
         parents = self._directory(old[0]), self._directory(new[0])
         store = self._view.writable_store(parents[0], of_names=True)
         if self._view.writable_store(parents[1], of_names=True).feed_id != store.feed_id:

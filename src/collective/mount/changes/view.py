@@ -302,6 +302,11 @@ class TreeView:
             writable = self._writable[key] = self._committer.may_write(store, path)
         return writable
 
+    def path(self, ino: int) -> bytes:
+        """The path from the mount's top of an inode in a DataStore."""
+        top = self._names.shown_path(self.store(self.get(ino).store_id or b""))
+        return (top + b"/" + self._path_in_store(ino)).rstrip(b"/")
+
     def _path_in_store(self, ino: int) -> bytes:
         names: list[bytes] = []
         while ino & NUMBER_MASK != ROOT_NUMBER and (place := self.overlay.place_of(ino)) is not None:

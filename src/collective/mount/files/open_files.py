@@ -481,6 +481,15 @@ class OpenFiles:
             await self._written.write(opened.node, offset, data, is_append=appends)
         opened.seen = CHANGED_HERE
 
+    async def fill(self, node: Node, content: bytes) -> None:
+        """Write the content of a new file, of which the kernel knows nothing. Raises: as `write`."""
+        number = self.open(node, os.O_WRONLY).handle
+        try:
+            await self.write(self.handles[number], 0, content)
+            self.flush(number)
+        finally:
+            self.release(number)
+
     def _size_lock(self, ino: int) -> asyncio.Lock:
         """Keeps a truncation out of a change that relies on the file's size. The kernel does not lock the inode for
         O_TRUNC. Source: fuse_open in the kernel's fs/fuse/file.c."""
