@@ -584,6 +584,27 @@ def test_a_later_rename_by_link_and_unlink_is_not_undone(alice: Catalog) -> None
     assert names_and_sizes(alice).keys() - before.keys() == {b"/photos/2026/summer/bad.jpg"}
 
 
+def test_saves_that_keep_a_backup_file_are_versions_of_the_file(alice: Catalog) -> None:
+    """vim removes the backup after each save; emacs keeps the last one, which `rm *` removes after the file."""
+    path, store = b"/photos/list", alice.reader.datastores()[0]
+    put(alice, path, b"1")
+    for size in (2, 3, 4):
+        commit_path(alice, operation_id(), control_pb2.MovePath(source=path, destination=path + b"~"), "")
+        put(alice, path, b"x" * size)
+        if size < 4:
+            remove(alice, path + b"~")
+    assert [one.size_bytes for one in versions.list_versions(alice.writer, path)] == [4, 2, 1]
+    remove(alice, path)
+    remove(alice, path + b"~")
+    assert [one.size_bytes for one in versions.list_versions(alice.writer, path)] == [4, 3, 2, 1]
+    second = versions.list_versions(alice.writer, path)[2].seq
+    commit_path(alice, operation_id(), control_pb2.RestoreVersion(path=path, seq=second), "")
+    assert alice.reader.tree.resolve(path).size_bytes == 2
+    rule = release.Rule(release.ALL_OF_THEM, inodes=release.inodes_below(alice.writer, store, b"list"))
+    release.release_ended(alice.writer, store.feed_id, rule, 0)
+    assert len(versions.list_versions(alice.writer, path)) == 1
+
+
 def test_a_file_that_a_link_replaced_keeps_its_newest_versions(alice: Catalog) -> None:
     path = b"/photos/2026/summer/one.jpg"
     remove(alice, path)

@@ -11,7 +11,7 @@ import builtins
 import json
 import math
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, earlier_content, path_text
@@ -392,6 +392,16 @@ def inodes_named(reader: Reader, store: DataStore, parents: Iterable[int], name:
             query = f"SELECT inode FROM {table} WHERE store = ? AND parent = ? AND name = ? {order} LIMIT ?"
             found += reader.database.column(query, store.store_number, parent, name, most)
     return found
+
+
+def removed_backups(reader: Reader, store: DataStore, names: Sequence[bytes]) -> set[int]:
+    """The files that were removed as `NAME~` beside a path. vim and emacs rename a file so before they save a new
+    one."""
+    if not names:
+        return set()
+    query = f"SELECT inode {_GONE_FROM} AND name = ?"
+    parents, name = inodes_at(reader, store, names[:-1]), names[-1] + b"~"
+    return {one for parent in parents for one in reader.database.column(query, store.store_number, parent, name)}
 
 
 def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[int]:

@@ -2,18 +2,21 @@
 
 A path's versions are those of the file that is there, and of the files that were there until they were removed or
 replaced by a rename: programs that save by writing a new file and renaming it over the old one make a new file each
-time. A version is numbered by the place of its change in the DataStore's feed.
+time, and editors that keep a backup rename the old one to `NAME~`. A version is numbered by the place of its change
+in the DataStore's feed.
 """
 
 from __future__ import annotations
 
+import math
 import stat
-from operator import itemgetter
+from bisect import bisect_right
 from shlex import quote
+from typing import Any
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node, earlier_content
-from collective.catalog.queries.past_tree import inodes_at, last_attributes
+from collective.catalog.queries.past_tree import inodes_at, last_attributes, removed_backups
 from collective.catalog.queries.reader import Reader
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
 from collective.catalog.tree.inode_tables import was_file
@@ -35,11 +38,18 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     found = [_current(writer, store, node)] if node is not None and stat.S_ISREG(node.mode) else []
     query = (
         "SELECT replaced_change, change, size_bytes, mtime_ns, replaced_ns, actor, removed, version_id,"
-        " CASE WHEN removed THEN content END FROM history WHERE store = ? AND inode IN ({})"
+        " CASE WHEN removed THEN content END, inode FROM history WHERE store = ? AND inode IN ({})"
     )
     inodes = _inodes_at(writer, store, names, node)
-    # by their end: a file that was renamed to the path may be older than the one that it replaced
-    rows = sorted(writer.database.rows_in(query, store.store_number, ids=inodes), key=itemgetter(0), reverse=True)
+    rows = writer.database.rows_in(query, store.store_number, ids=inodes)
+    backups = removed_backups(writer.reader, store, names)
+    starts = sorted([*(one.seq for one in found), *(row[1] for row in rows), math.inf])
+
+    def end(row: tuple[Any, ...]) -> float:
+        """A backup file left the path when the next content came, perhaps long before its removal."""
+        return min(row[0], starts[bisect_right(starts, row[1])]) if row[-1] in backups else row[0]
+
+    rows.sort(key=end, reverse=True)  # a file that was renamed to the path may be older than the one that it replaced
     found += [
         control_pb2.FileVersion(
             seq=change,
@@ -50,7 +60,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
             removed=bool(removed),
             lost=is_lost(writer.reader, store.feed_id, id_),
         )
-        for _, change, size, mtime, replaced, actor, removed, id_, content in rows
+        for _, change, size, mtime, replaced, actor, removed, id_, content, _ in rows
         if was_file(content)
     ]
     if not found:
@@ -79,7 +89,8 @@ def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.Fi
 
 def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: Node | None) -> list[int]:
     """The files that stood at a path, and the one that stands there, also when it is only queued here."""
-    return sorted(inodes_at(writer.reader, store, names) | ({node.number} if node is not None else set()))
+    found = inodes_at(writer.reader, store, names) | removed_backups(writer.reader, store, names)
+    return sorted(found | ({node.number} if node is not None else set()))
 
 
 def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.RestoreVersion) -> None:

@@ -20,7 +20,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import LIVE
 from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import earlier_contents
-from collective.catalog.queries.past_tree import AND_BELOW, inodes_at
+from collective.catalog.queries.past_tree import AND_BELOW, inodes_at, removed_backups
 from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.catalog.state.epochs import seq_of_age
@@ -188,11 +188,13 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, i
 
 
 def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:
-    """Whatever stands or stood at a path of a DataStore (b"": its top) and below. Not for event loops."""
+    """Whatever stands or stood at a path of a DataStore (b"": its top) and below, with its removed backup files. Not
+    for event loops."""
+    names = [*filter(None, path.split(b"/"))]
     return writer.database.column(
         f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT n FROM below",
         store.store_number,
-        json.dumps(sorted(inodes_at(writer.reader, store, filter(None, path.split(b"/"))))),
+        json.dumps(sorted(inodes_at(writer.reader, store, names) | removed_backups(writer.reader, store, names))),
     )
 
 
