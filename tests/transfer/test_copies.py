@@ -31,10 +31,11 @@ from support.reports import status_service
 from support.seeds import seeds
 
 from collective.catalog import Catalog, datastores, holdings, hosted
-from collective.catalog.hosted import hosted_here
+from collective.catalog.hosted import counted_here, hosted_here, note_counted
 from collective.catalog.retention import release, unneeded_chunks
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.catalog.retention.unneeded_chunks import leaving
 from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, NotFound, Refused, Unreachable
@@ -494,6 +495,24 @@ async def test_what_versions_share_counts_once_against_a_pledge(world: World, mo
     world.federation.sync()
     await world.rounds(maker, 2)
     assert [version for _, version, _ in copies_to_send(alice)] == [other]
+
+
+async def test_a_copy_that_was_given_up_counts_again_when_it_is_taken_back(world: World) -> None:
+    """Its chunks are still on the disk, and the round that found them unneeded has not counted them."""
+    store_id = store_of(world)
+    alice, bob = world.federation.catalogs["alice"], world.federation.catalogs["bob"]
+    (version,) = put_versions(alice, store_id, 1, [ALICE, BOB])
+    maker = world.maker()
+    world.federation.sync()
+    await world.rounds(maker, 2)
+    holdings.lose(bob.writer, [(store_id, version)])
+    note_counted(bob.writer, 0, counted_here(bob.writer))
+    for id_ in world.nodes[BOB].chunks:
+        bob.database.execute("INSERT INTO unneeded_chunks VALUES (?, 0, 5000, 0, 0)", id_)
+    world.federation.sync()
+    await world.rounds(maker, 2)
+    assert copies_to_send(alice) == []
+    assert (hosted_here(bob.writer), leaving(bob.writer).size_bytes) == (5000, 0)
 
 
 async def test_versions_that_no_file_links_count_once_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -109,6 +109,11 @@ def postpone(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> None:
     )
 
 
+def any_unneeded(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> bool:
+    """Whether the last round found one of these chunks unneeded."""
+    return any(writer.database.has("SELECT 1 FROM unneeded_chunks WHERE chunk_id = ?", id_) for id_ in chunk_ids)
+
+
 def deleted_among(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> list[bytes]:
     """Which of these chunks were deleted here lately."""
     query = "SELECT 1 FROM unneeded_chunks WHERE chunk_id = ? AND deleted"

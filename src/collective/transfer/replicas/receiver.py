@@ -22,7 +22,7 @@ from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import forget_begun, has_begun, hosted_here, note_arrived, note_begun
 from collective.catalog.retention.surplus_copies import Version
-from collective.catalog.retention.unneeded_chunks import note_deleted
+from collective.catalog.retention.unneeded_chunks import any_unneeded, note_deleted
 from collective.chunks import HASH_BYTES, compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
@@ -183,9 +183,9 @@ class ReplicaReceiver:
     async def _found_here(
         self, store_id: bytes, placed: Mapping[bytes, feed_pb2.Layout | CollectiveError]
     ) -> tuple[set[bytes], set[bytes]]:
-        """(The versions that are complete on this home's nodes; those of them that it has acknowledged.) The
-        unacknowledged ones came with another DataStore, of which this one was a folder. Refused versions are not looked
-        up on the nodes."""
+        """(The versions that are complete on this home's nodes, and counted; those of them that it has acknowledged.)
+        The unacknowledged ones came with another DataStore, of which this one was a folder. A copy that was given up
+        does not count any more. Refused versions are not looked up on the nodes."""
         layouts = {id_: layout for id_, layout in placed.items() if isinstance(layout, feed_pb2.Layout)}
         stated = self.catalog.reader.held_layouts(store_id, list(layouts))
         pages = self.catalog.reader.pages([name for layout in layouts.values() for name in layout.pages])
@@ -196,6 +196,8 @@ class ReplicaReceiver:
         }
         there = await self.nodes.holding_in_reach(store_id, distinct(chain(*chunks.values()))) if chunks else {}
         stored = {version_id for version_id, listed in chunks.items() if all(id_ in there for id_, _ in listed)}
+        writer = self.catalog.writer
+        stored -= {one for one in stored - stated.keys() if any_unneeded(writer, (id_ for id_, _ in chunks[one]))}
         return stored, stored.intersection(stated)
 
     def _check_pledge(self, hosted_bytes: int, more_bytes: int) -> None:
@@ -273,6 +275,7 @@ class ReplicaReceiver:
                 if is_hosted:
                     note_arrived(self.catalog.writer, size_bytes)
                 forget_begun(self.catalog.writer, whole)
+                note_deleted(self.catalog.writer, (), (id_ for id_, _ in chain(*whole.values())))  # needed again
                 holdings.put_pages(self.catalog.writer, pages)
                 holdings.hold(self.catalog.writer, store_id, whole)
             self._origins.note(store_id, dict(chain(*whole.values())))
