@@ -56,6 +56,32 @@ async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
     assert "files since removed" not in await grant(members, b"/media", feed_pb2.WRITE)
 
 
+@pytest.mark.parametrize("path", [b"/media", b"/media/folder"])
+async def test_an_end_shortens_the_earlier_grant_of_those_rights(members: World, path: bytes) -> None:
+    store_id = (await create(members, "alice", b"/media")).datastore.feed_id
+    alice, bob = members.members["alice"].catalog, "bob@media.collective"
+    put(alice, b"/media/folder/file")
+    await grant(members, path, feed_pb2.WRITE, feed_pb2.DELETE)
+    grants, now = grants_of(service(members, "alice")), alice.clock.wall()
+
+    async def write_for(seconds: int, subject: str = bob) -> str:
+        request = control_pb2.GrantRightsRequest(path=path, rights=[feed_pb2.WRITE], subject=subject)
+        request.valid_until_milliseconds = int(now + seconds) * 1000
+        return "\n".join((await grants.grant(HERE, request)).notes)
+
+    def may(right: int, seconds: int) -> bool:
+        return alice.reader.may(bob, right, store_id, b"folder", now=now + seconds).allowed
+
+    for seconds in (300, 100):
+        notes = await write_for(seconds)
+        assert "replaces" in notes
+        assert "another grant" not in notes
+        assert (may(feed_pb2.WRITE, seconds - 5), may(feed_pb2.WRITE, seconds + 5)) == (True, False)
+    assert may(feed_pb2.DELETE, 1000)
+    assert "replaces" not in await write_for(900, "*@media.collective")
+    assert "another grant lasts longer: *@media.collective may WRITE" in await write_for(200)
+
+
 @pytest.mark.parametrize("is_dry_run", [False, True])
 async def test_who_revokes_a_pattern_is_told_who_keeps_the_right(members: World, is_dry_run: bool) -> None:
     await create(members, "alice", b"/media")
@@ -363,6 +389,23 @@ async def test_the_trash_is_emptied_by_its_owner_alone(members: World, path: byt
     with pytest.raises(Refused, match="owns this DataStore"):
         await empty(bob)
     assert [await empty(alice, dry_run=True), await empty(alice), await empty(alice)] == [contents, contents, 0]
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+@pytest.mark.parametrize(("path", "contents"), [(b"/media", 2), (b"/media/one", 1), (b"/", 2)])
+async def test_the_trash_of_a_deleted_datastore_is_emptied_by_its_old_path(
+    members: World, path: bytes, contents: int, is_made_again: bool
+) -> None:
+    await create(members, "alice", b"/media")
+    alice = members.members["alice"].catalog
+    for name in (b"/media/one", b"/media/two"):
+        put(alice, name, name)
+        commit_path(alice, operation_id(alice.own_domain), control_pb2.RemovePath(path=name), "")
+    await service(members, "alice").delete_datastore(HERE, control_pb2.DeleteDataStoreRequest(path=b"/media"))
+    if is_made_again:
+        await create(members, "alice", b"/media")
+    trash = TrashService(alice, Deletion(alice, cast(Any, None), ChunkGuard(), frozenset))
+    assert (await trash.empty(HERE, control_pb2.EmptyTrashRequest(path=path))).contents == contents
 
 
 async def test_a_client_cannot_shorten_append_only_by_the_strategy(members: World) -> None:

@@ -6,6 +6,8 @@ contents they may delete. Until then the deletion can be undone. Its grants move
 
 from __future__ import annotations
 
+from shlex import quote
+
 from collective.catalog.datastores import own_datastore_at, rename_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DELETED, DataStore, path_text
@@ -30,7 +32,10 @@ def bring_datastore_back(writer: FeedWriter, path: bytes) -> DataStore:
     with writer.database.change():
         deleted = [one for one in writer.reader.own_datastores() if one.path == _hidden(one.feed_id, path)]
         if not deleted:
-            raise NotFound(f"no DataStore of yours was deleted at {path_text(path)}")
+            shown = path_text(path)
+            hint = f"files that an unfinished `datastore delete` removed: collective trash restore {quote(shown)}"
+            is_there = any(one.path == path for one in writer.reader.own_datastores())
+            raise NotFound(f"no DataStore of yours was deleted at {shown}", hint if is_there else "")
         return rename_datastore(writer, deleted[-1].path, path, may_move=True)
 
 

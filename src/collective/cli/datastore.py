@@ -225,9 +225,14 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         if info.grants and any(one.path.startswith(plain + b"/") for one in list_datastores(home)):
             say("  the DataStores inside it keep their rights")
         return
-    for file in inside:
-        commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
-    note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
+    try:
+        for file in inside:
+            commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
+        note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
+    except BaseException:  # also Ctrl-C
+        if inside:
+            note(f"files may be removed already: repeat the command, or: collective trash restore {quote(shown)}")
+        raise
     say(f"Deleted {shown}: {_contents(info)}")
     if inside:
         note(f"its files are kept for {shown_duration(info.limits.keep_seconds)}; --undo brings {shown} back")

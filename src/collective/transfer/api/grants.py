@@ -11,7 +11,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import ORPHANED_HINT, path_text
 from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
-from collective.catalog.rights import Revocation, check_may_share, revoke
+from collective.catalog.rights import Revocation, check_may_share, revoke, shorten_to
 from collective.core.address import (
     FederatedAddress,
     member_domain,
@@ -85,7 +85,7 @@ class GrantService:
                 reason += "; but removing needs WRITE too, which it lacks"
         if not verdict.allowed and store.is_orphaned:
             remedy = ORPHANED_HINT
-        elif not verdict.allowed:
+        elif not verdict.allowed and subject.domain not in self.catalog.reader.removed_members():
             right = feed_pb2.Right.Name(request.right).lower()
             line = f"collective datastore grant {quote(path_text(request.path))} {right} {quote(request.subject)}"
             at_home = store.owner == self.own_address.domain
@@ -135,27 +135,32 @@ class GrantService:
         return await self.catalog.change(take_back)
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
+        notes = []
+
         def grant(writer: FeedWriter) -> feed_pb2.Grant:
-            made = datastores.grant(
-                writer,
-                request.path,
-                list(request.rights),
-                request.subject,
-                valid_until=request.valid_until_milliseconds,
-                granted_by=str(actor_of(caller, self.own_address)),
-            )
+            with writer.database.change():
+                made = datastores.grant(
+                    writer,
+                    request.path,
+                    list(request.rights),
+                    request.subject,
+                    valid_until=request.valid_until_milliseconds,
+                    granted_by=str(actor_of(caller, self.own_address)),
+                )
+                if shorten_to(writer, made):
+                    notes.append("this end replaces that of an earlier, longer grant of these rights")
             maintenance.maintain(writer, self.catalog.clock.wall())
             return made
 
         granted = await self.catalog.change(grant)
-        notes = []
+        notes += await asyncio.to_thread(self._outlasting, granted)
         if feed_pb2.READ in request.rights:
             notes.append("who may read also receives what was here before: earlier versions, and files since removed")
         if "*" in request.subject:
             notes.append("this pattern also counts for members who join later")
-        elif domain_meant(self.catalog.reader, request.subject) not in {
-            member.domain for member in self.catalog.reader.members()
-        }:
+        elif (domain := domain_meant(self.catalog.reader, request.subject)) in self.catalog.reader.removed_members():
+            notes.append(f"{request.subject} was removed from the federation, so the grant gives nothing")
+        elif domain not in {member.domain for member in self.catalog.reader.members()}:
             notes.append(f"{request.subject} is no member yet; is the name right?")
         if feed_pb2.SHARE in request.rights:
             notes.append(
@@ -168,6 +173,19 @@ class GrantService:
         if feed_pb2.DELETE in request.rights and not await asyncio.to_thread(self._has, granted, feed_pb2.WRITE):
             notes.append("removing needs WRITE too")
         return control_pb2.GrantRightsReply(grant=granted, notes=notes)
+
+    def _outlasting(self, given: feed_pb2.Grant) -> list[str]:
+        """Notes on the rights that a single subject keeps by other grants after this one has ended."""
+        if not given.valid_until_milliseconds or "*" in given.subject:
+            return []
+        reader, then = self.catalog.reader, given.valid_until_milliseconds / 1000 + 1
+        places = [(one, b"") for one in reader.own_datastores() if path_covers(given.path, one.path)]
+        verdicts = (
+            reader.may(_component(reader, given.subject), right, store.feed_id, inside, now=then)
+            for store, inside in places or [reader.tree.datastore_at(given.path, reader.own_domain)]
+            for right in given.rights
+        )
+        return [*dict.fromkeys(f"another grant lasts longer: {one.reason}" for one in verdicts if one.allowed)]
 
     def _has(self, given: feed_pb2.Grant, right: int) -> bool:
         """Whether a grant's subject has a right, by any grant, in all DataStores that the grant covers."""

@@ -89,16 +89,20 @@ class TrashService:
         return given_up
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
-        """Own DataStores at and below a path, deleted ones too; and the one that it lies in, with the rest of the path.
+        """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
 
         Append-only ones are skipped, unless there is no other: then the caller reports why it cannot be emptied.
         """
-        whole = [store for store in self.catalog.reader.own_datastores() if path_covers(path, store.path)]
-        if not whole and path == b"/":
+        named = []
+        for store in self.catalog.reader.own_datastores():
+            if path_covers(path, store.path) or path_covers(path, store.path_before):
+                named.append((store, b""))
+            elif store.is_deleted and path_covers(store.path_before, path):
+                named.append((store, path[len(store.path_before) :].strip(b"/")))
+        if not named and path == b"/":
             raise NotFound("no DataStore is yours", "each owner empties the trash of his own")
-        if not whole:
+        if not named:
             return [self.catalog.reader.tree.datastore_at(path)]
-        named = [(store, b"") for store in whole]
         with suppress(NotFound):
             above, rest = self.catalog.reader.tree.datastore_at(path)
             if rest and above.owner == self.catalog.own_domain:
