@@ -38,8 +38,8 @@ Output for people goes to stdout, notes and progress to stderr. With `--json` st
 that fails before it has a result prints none. Its keys, the options and the exit codes are a public interface: they
 keep their names and meaning.
 
-Names are bytes. A byte that is not UTF-8 is printed as `\\xe9`, which bash reads as `$'caf\\xe9'`. Listings with `--json` have it
-as `\\udce9`, as Python's `os.fsdecode` does; reports such as `status` and `pending` have the printed form.
+Names are bytes. A byte that is not UTF-8 is printed as `\\xe9`, which bash reads as `$'caf\\xe9'`. Listings
+with `--json` have it as `\\udce9`, as Python's `os.fsdecode` does; reports such as `status` have the printed form.
 
 | exit code | meaning |
 |---|---|
