@@ -661,3 +661,17 @@ async def test_a_wrong_address_does_not_cost_the_kept_request(
     monkeypatch.setattr(joining, "ask_first_as_guest", AsyncMock(return_value=read_reply(reply)))
     await joining.finish_joining(home, _interrupted(home, keys, "", []), world.federation.clock, print)
     assert home.is_made
+
+
+async def test_a_disk_that_refuses_heads_wastes_no_invite(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before the admission the newcomer is refused and the invite stays open; after it, the newcomer waits."""
+    keys, heads = await world.invite(), world.alice.writer.heads_kept
+    join = request_to_join(world.folder / "guest", keys, await world.offer(keys), "bob")
+    with monkeypatch.context() as disk:
+        disk.setattr(heads, "keep", Mock(side_effect=Full("no space for a head")))
+        with pytest.raises(Full):
+            await world.join(keys, "bob")
+        assert world.members() == {"alice"}
+        disk.setattr(heads, "keep", Mock(side_effect=[None, Full("no space for a head")]))
+        assert (await world.ask(join)).waiting_for
+    assert (await world.ask(join)).bundle

@@ -248,8 +248,7 @@ def test_an_entry_is_not_served_before_its_head_is_kept(federation: TestFederati
         raise Misconfigured("no space left")
 
     with unittest.mock.patch.object(alice.writer.heads_kept, "keep", full):
-        with pytest.raises(Misconfigured, match="space"):
-            put(alice, b"/media/second")
+        put(alice, b"/media/second")
         maintenance.maintain(alice.writer, federation.clock.wall())  # tells, and goes on
         assert len(alice.writer.entries_after(store, before.seq)) == 1
     assert alice.writer.heads_kept.keep == keep

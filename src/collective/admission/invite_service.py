@@ -119,7 +119,8 @@ class InviteService:
     async def admit(self, request: admission_pb2.AdmitRequest) -> bytes:
         """At the root holder: admit a newcomer with a valid invite, and return its bundle.
 
-        Raises: Refused, Conflict, NotFound; Unreachable in recovery mode, so that the newcomer waits.
+        Raises: Refused, Conflict, NotFound; Unreachable in recovery mode or while its admission is held back, so that
+        the newcomer waits.
         """
         asked = parse_form(admission_pb2.JoinRequest(), request.join.request, "join request")
         domain = validate_domain(asked.member_domain)

@@ -27,7 +27,7 @@ from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed
 from collective.admission.member_keys import furnish, open_home_keys, request_member_ca, request_with_key
 from collective.catalog import Catalog
 from collective.core.address import named_member, validate_label
-from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
+from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused, Unreachable
 from collective.core.file_lookup import exists
 from collective.identity import (
     MemberAuthority,
@@ -132,7 +132,9 @@ class OfflineJoinService:
         return _with_key(bundle, key) if key else control_pb2.BundleReply(bundle=bundle.SerializeToString())
 
     def bundle_for(self, domain: str, ca: x509.Certificate) -> admission_pb2.Bundle:
-        """What an admitted member's home begins with."""
+        """What an admitted member's home begins with. Raises: Unreachable while the admission may be held back."""
+        if (failure := self.catalog.writer.head_failure) is not None:
+            raise Unreachable(f"{domain} is admitted; its bundle has to wait: {failure.message}", failure.hint).local()
         root_feed = self.catalog.writer.root_feed_id
         return admission_pb2.Bundle(
             format=FORMAT,
@@ -153,7 +155,7 @@ class OfflineJoinService:
         """The CA of a member, admitted now or before with the same key.
 
         `judge` runs in the transaction that admits: it raises, or names what is written with the admission.
-        Raises: Refused, Conflict.
+        Raises: Refused, Conflict, Full, Misconfigured.
         """
 
         def admit_or_find() -> x509.Certificate:
@@ -165,6 +167,7 @@ class OfflineJoinService:
                     return member.ca_certificate
                 redemptions = judge()
                 check_member_domain(domain, self.home.federation_domain, members)
+                self.catalog.writer.probe_head(self.catalog.writer.root_feed_id)
                 ca = RootAuthority.load(self.home.identity_directory).sign_member(
                     domain, csr, self.catalog.clock.wall()
                 )

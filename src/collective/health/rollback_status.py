@@ -33,7 +33,10 @@ def unverified_document(writer: FeedWriter) -> dict[str, Any] | None:
 
 
 def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
-    """Feeds that are being recovered, then the lists of chunks that follow them; and forks."""
+    """Feeds that are being recovered, then the lists of chunks that follow them; forks; entries held back."""
+    if (failure := writer.head_failure) is not None:
+        what = f"this home's latest changes are made, but held back from other homes: {failure.message}"
+        yield Finding("warning", what, f"{failure.hint}; they are sent by themselves then", "changes-held-back")
     if rival := writer.member_responses.rival:
         kind = "replaced" if writer.member_responses.is_replaced else "old-database"
         yield Finding("error", rival, rollback_check.mend(writer), kind)

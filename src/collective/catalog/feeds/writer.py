@@ -1,7 +1,8 @@
 """The feeds that one home writes: appends entries, and knows on which feeds nothing may be signed.
 
 Every change is one SQLite transaction. An own entry is durable before it is acknowledged, and its head is synced beside
-the database before it is sent to another home.
+the database before it is sent to another home. A head that the disk refuses holds the entry back, and fails no change:
+that is committed by then.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
-from collective.core.errors import Full, Misconfigured, NotFound, Refused
+from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.wire import feed_pb2
@@ -83,6 +84,7 @@ class FeedWriter:
         self.choose_hosts = choose_hosts
         self.gone_members: frozenset[str] = frozenset()  # whose copies are made anew; a coordinator sets it
         self.heads_kept = heads
+        self.head_failure: CollectiveError | None = None  # why committed entries are held back from other homes
         self.member_responses = rollback_check.Responses()
         self.files_by_member = FileUsage()
         self.earlier_by_member = HistoryUsage()
@@ -122,29 +124,30 @@ class FeedWriter:
                 self._defers_head_sync = False
 
     def keep_heads(self) -> None:
-        """Sync the heads of own entries beside the database; only then they are served. A refusal is logged."""
+        """Sync the heads of own entries beside the database; only then they are served. A refusal is logged, and is
+        the `head_failure` until a later call succeeds."""
         with self.database.lock:
             try:
-                self._keep_heads()
+                for feed_id, position in list(self._unsynced_heads.items()):
+                    self.heads_kept.keep(feed_id, position)
+                    self._announced[feed_id] = position.seq
+                    del self._unsynced_heads[feed_id]
+                self.head_failure = None
             except (Full, Misconfigured) as error:
+                self.head_failure = error.bare()
                 self._log.warning("catalog.head_not_kept", reason=error.message)
 
-    def _committed(self) -> None:
-        made = dict(self._unannounced)
-        self._unannounced.clear()
-        self._unsynced_heads.update(made)
-        if self._defers_head_sync:
-            return
-        if made:
-            self._keep_heads()
-        elif self._unsynced_heads:
-            self.keep_heads()  # only log a failure: these heads are an earlier change's, and this one is durable
+    def probe_head(self, feed_id: bytes) -> None:
+        """Sync an own feed's committed head once more, before appending an entry that is of no use unless it can be
+        sent at once. Raises: Full, Misconfigured."""
+        self.check_verified(feed_id)  # else the kept head may be the newer one
+        self.heads_kept.keep(feed_id, self.reader.head(feed_id).position())
 
-    def _keep_heads(self) -> None:
-        for feed_id, position in list(self._unsynced_heads.items()):
-            self.heads_kept.keep(feed_id, position)
-            self._announced[feed_id] = position.seq
-            del self._unsynced_heads[feed_id]
+    def _committed(self) -> None:
+        self._unsynced_heads.update(self._unannounced)
+        self._unannounced.clear()
+        if not self._defers_head_sync:
+            self.keep_heads()
 
     # ------------------------------------------------------------ own feeds
     def own_member_feed(self) -> bytes:

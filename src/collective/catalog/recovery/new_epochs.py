@@ -63,7 +63,8 @@ def open_epochs(writer: FeedWriter) -> bool:
                 writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():
         undelete_if_used(writer)
-        writer.heads_kept.settle()
+        if writer.head_failure is None:  # else the old heads would match the old database, should it come back
+            writer.heads_kept.settle()
         begin_contacts(writer)
     return bool(opening)
 
