@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from dataclasses import replace
 from pathlib import Path
 
+from collective.cli.status import _mount_line
 from collective.core.observe import SILENT
+from collective.daemon.home import Home
+from collective.daemon.mount.process import _write_record
 from collective.daemon.unsent_changes import ChangeDescription, UnsentRecord, read_unsent
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
@@ -96,11 +100,33 @@ def test_a_request_to_discard_ends_with_its_command(tmp_path: Path) -> None:
 async def test_a_mount_that_cannot_write_its_list_is_not_taken_for_idle(tmp_path, monkeypatch) -> None:
     folder, journal = await open_journal(tmp_path)
     UnsentRecord(folder.path, "/mnt/library").write()
-    monkeypatch.setattr("collective.daemon.unsent_changes.FULL_BYTES", 1 << 62)
+    monkeypatch.setattr("collective.core.disk_errors.FULL_BYTES", 1 << 62)
     assert read_unsent(tmp_path) == []
     journal.append_operation(STORE, feed_pb2.TreeOperation())
     os.utime(folder.path / "unsent.json", ns=(1, 1))
     (unsent,) = read_unsent(tmp_path)
-    assert (unsent.directory, unsent.reason) == ("/mnt/library", "the disk of the mount's journal is full")
+    assert unsent.directory == "/mnt/library"
+    assert unsent.reason == "the disk is full: the mount's journal cannot be written"
+    await journal.close()
+    folder.release()
+
+
+async def test_records_on_a_read_only_disk_give_no_all_clear(tmp_path, monkeypatch) -> None:
+    """The last that the mount could write: nothing is pending, then one change is on its way."""
+    home, real_open = Home(tmp_path), Path.open
+    folder, journal = await open_journal(home.mounts)
+    _write_record(home.mounts / "1.json", {"directory": "/mnt/library", "pending": 0})
+    record = UnsentRecord(folder.path, "/mnt/library")
+    record.note(1, 5, [replace(FILM, reason="")], 0)
+    record.write()
+
+    def open_read_only(path: Path, mode: str = "r", *more, **named):
+        if "+" in mode:
+            raise OSError(errno.EROFS, "Read-only file system", str(path))
+        return real_open(path, mode, *more, **named)
+
+    monkeypatch.setattr(Path, "open", open_read_only)
+    assert "read-only" in read_unsent(home.mounts)[0].reason
+    assert "may have unsent changes: the file system is read-only" in _mount_line(home.read_mounts()[0])
     await journal.close()
     folder.release()

@@ -29,7 +29,8 @@ from memory_library import MTIME, ROOT_INO, MemoryNames, MemorySource, MemorySou
 from support import fork_server
 
 from collective.core.backoff import Backoff
-from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused, Unreachable
+from collective.core.disk_errors import disk_error
+from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused, Unreachable, error_named, kind_name
 from collective.core.sizes import KIB, MIB
 from collective.mount.files import listings
 from collective.mount.kernel.mount_point import clean_stale, find_mount, unmount
@@ -218,6 +219,15 @@ async def test_failing_bytes_are_an_error_and_the_mount_lives_on(
         assert (told["hint"], told["path"]) == ("repair it", "/film")
         sources.failure = None
         assert await away((directory / "film").read_bytes) == pattern_bytes(1, MIB)
+
+
+async def test_a_read_only_disk_is_erofs(mounted: Mounted, names: MemoryNames) -> None:
+    """Also as the coordinator reports it: with kind and message alone."""
+    async with mounted(names_timeout_seconds=0.0) as directory:
+        failure = disk_error(OSError(errno.EROFS, ""), "the database cannot be used")
+        names.broken = error_named(kind_name(failure), failure.message).local()
+        assert await errno_of(os.mkdir, directory / "new") == errno.EROFS
+        names.broken = None
 
 
 async def test_a_surprise_in_the_names_is_eio_and_told(mounted: Mounted, names: MemoryNames, observer: object) -> None:

@@ -12,6 +12,8 @@ from collective.core.errors import CollectiveError, Full, Misconfigured
 INODES_HINT = "delete files on it, or make its file system anew with more inodes (`df -i` counts them)"
 THREADS_HINT = "raise the limit: `ulimit -u`, TasksMax= in a unit, --pids-limit of a container; or free memory"
 HUNG_HINT = "look at `dmesg`, and at the disk's cable, power or server; it is used again as soon as it answers"
+READ_ONLY = "the file system is read-only"  # begins the message, which is all that another process sends of the cause
+FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
 
 
 class Shortage(Misconfigured):
@@ -24,7 +26,7 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
     errno.EDQUOT: (Full, "this user's quota on the disk is used up", "make room, or have the quota raised"),
     errno.EROFS: (
         Misconfigured,
-        "the file system is read-only",
+        READ_ONLY,
         "Linux does that to a disk with errors: look at `dmesg`, repair it, mount it again for writing",
     ),
     errno.EIO: (
@@ -67,6 +69,20 @@ def disk_error(error: OSError, what: str) -> CollectiveError:
     if error.errno == errno.EEXIST and error.filename:
         hint = f"move {os.fsdecode(error.filename2 or error.filename)} away, or {hint}"
     return kind(f"{cause}: {what}", hint).local()
+
+
+def replace_failure(file: Path, what: str) -> CollectiveError | None:
+    """The `disk_error` that keeps any process from replacing a file, so that it may be out of date; else None.
+
+    Nothing is written. The file is opened, since ext4 need not show in its mount flags that an error made it read-only.
+    """
+    try:
+        file.open("r+b").close()
+        disk = os.statvfs(file)
+    except OSError as error:
+        return disk_error(error, what) if error.errno in (errno.EROFS, errno.EIO) else None
+    is_full = disk.f_bavail * disk.f_frsize < FULL_BYTES or lacks_inodes(file)
+    return disk_error(OSError(errno.ENOSPC, "", file), what) if is_full else None
 
 
 def failed_file(error: OSError) -> object:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from collective.core.disk_errors import disk_error
+from collective.core.disk_errors import disk_error, replace_failure
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
@@ -279,7 +279,7 @@ class HomeFolder:
     def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, Any]]:
         """The status records of the home's running mounts. Records of ended processes are deleted, unless the kernel
         still has their mount. `in_any_container`: include mounts in other containers, whose pids and paths mean nothing
-        here."""
+        here. A record that its process cannot renew is `outdated`, with the reason in `trouble`."""
         rows, ended = self._mount_records(in_any_container=in_any_container)
         for record, directory in ended.items():
             if not _is_mounted(directory) or any(row["directory"] == directory for row in rows):
@@ -308,9 +308,12 @@ class HomeFolder:
                     record.unlink()
                     continue
                 row = json.loads(text)
+                if failure := replace_failure(record, "the mount cannot report its state"):
+                    row.update(outdated=True, trouble=failure.message)
                 if process_start(row["pid"]) == row["started"]:  # a number alone may be another process by now
                     if is_suspended(row["pid"]):  # programs hang in its mount, and it cannot report that itself
-                        row["trouble"] = f"its process is suspended; {continue_line(row['pid'])} continues it"
+                        trouble = f"its process is suspended; {continue_line(row['pid'])} continues it"
+                        row.update(outdated=True, trouble=trouble)
                     rows.append(row)
                 elif not is_locked(record.with_suffix(".lock")):
                     ended[record] = str(row["directory"])

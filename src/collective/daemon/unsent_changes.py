@@ -12,27 +12,26 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import shutil
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from collective.core.errors import Unreachable
+from collective.core.disk_errors import replace_failure
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.file_locks import is_locked, locked_file
 from collective.core.file_lookup import exists
 from collective.core.processes import process_start
 from collective.core.unsent_count import LISTED_CHANGES
 from collective.core.whole_files import replace_file
-from collective.mount.journal.directory import damage_folders, journal_path, newest_record, unfinished_journals
+from collective.mount.journal.directory import LOCK, damage_folders, journal_path, newest_record, unfinished_journals
 from collective.mount.journal.recovery import Damage
 from collective.mount.writeback.described import ChangeDescription
 
 FILE = "unsent.json"
 DISCARD_SECONDS = 10.0  # a journal's process looks once a second, and may just be starting
 POLL_SECONDS = 0.1
-FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
 NAMED_FILES = 5  # in a warning; `pending` lists more
 
 
@@ -66,11 +65,12 @@ class UnsentJournal:
         return "; ".join(filter(None, (remedy, sender)))
 
 
-class _OnFullDisk(UnsentJournal):
-    """A journal whose process cannot rewrite `unsent.json`, and so cannot report that the disk is full."""
+@dataclass(frozen=True)
+class _Unwritable(UnsentJournal):
+    """A journal whose process cannot rewrite `unsent.json`, and so cannot report that its disk is full or fails."""
 
-    reason = "the disk of the mount's journal is full"
-    hint = "make room on the disk of the home"
+    reason: str = ""
+    hint: str = ""
 
 
 @dataclass(frozen=True)
@@ -165,8 +165,8 @@ def read_waiting(mounts: Path) -> list[UnsentJournal]:
         counted = _read(journal / FILE)
         if not taken and (counted is None or _is_outdated(journal)):
             found.append(replace(counted or UnsentJournal(), mounted=False, changes=0))
-        elif taken and not (counted and counted.listed and counted.reason) and _is_unwritable(journal):
-            found.append(_OnFullDisk(counted.directory, counted.mounted) if counted else _OnFullDisk())
+        elif taken and (failure := _unreported_failure(journal, known := counted or UnsentJournal())):
+            found.append(_Unwritable(known.directory, known.mounted, reason=failure.message, hint=failure.hint))
         elif counted is not None and counted.changes:
             found.append(replace(counted, mounted=counted.mounted and taken))
     return found
@@ -207,11 +207,12 @@ def _request(journal: Path, number: int) -> Path:
     return journal / f"discard-{number}"
 
 
-def _is_unwritable(journal: Path) -> bool:
-    """Whether the journal's file is out of date, on a disk without room for a new one."""
+def _unreported_failure(journal: Path, counted: UnsentJournal) -> CollectiveError | None:
+    """Why the journal's file cannot be rewritten, if changes may be waiting for which it gives no reason."""
     with suppress(OSError):
-        return _is_outdated(journal) and shutil.disk_usage(journal).free < FULL_BYTES
-    return False
+        if not (counted.listed and counted.reason) and (counted.changes or _is_outdated(journal)):
+            return replace_failure(journal / LOCK, "the mount's journal cannot be written")
+    return None
 
 
 def _is_outdated(journal: Path) -> bool:

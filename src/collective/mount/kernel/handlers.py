@@ -25,6 +25,7 @@ import pyfuse3
 
 from collective.catalog.models import Node, path_text
 from collective.core.bounded_map import BoundedMap
+from collective.core.disk_errors import READ_ONLY
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
@@ -135,6 +136,8 @@ class Operations(pyfuse3.Operations):
         elif (number := _errno_of(error)) == errno.EIO:
             self._log_failure(handler, asked, error)
             self._listings.drop_cached()  # a change may have been made all the same
+            if isinstance(error, CollectiveError) and error.message.startswith(READ_ONLY):  # a disk of this home
+                number = errno.EROFS
         if number == errno.ESTALE and isinstance(asked[-1], pyfuse3.RequestContext):
             self._files.again.begin(asked[-1].pid)
         return pyfuse3.FUSEError(number)
