@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
+import os
+import subprocess
 import sys
 from collections import Counter
 from contextlib import suppress
@@ -20,7 +23,7 @@ from collective.core.observe import SILENT
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
-from collective.daemon.runtime import LogObserver, ready
+from collective.daemon.runtime import LogObserver
 from collective.health import component_findings
 from collective.health.component_findings import home_disk_findings
 from collective.health.event_loop_lag import LagStatistics
@@ -30,16 +33,23 @@ from collective.mount.library_interface import ReadStatistics
 from collective.wire import feed_pb2
 
 
-def test_what_cannot_be_logged_ends_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node writes into a file of its home, also that it is ready."""
+def test_what_cannot_be_logged_ends_no_process() -> None:
     went_on = False
     with suppress(OSError), open("/dev/full", "w") as full:  # closing it fails
         LogObserver(full).info("node.registered")
-        with monkeypatch.context() as patched:
-            patched.setattr(sys, "stdout", full)
-            ready("ready: node-01@alice.media.collective")
         went_on = True
     assert went_on
+
+
+def test_a_stdout_that_takes_nothing_neither_blocks_nor_fails_a_process() -> None:
+    """A pipe that nobody reads, and a file on a full disk."""
+    program = [sys.executable, "-E", "-c", f"import sys; sys.path[:0] = {sys.path}\n"]  # -E: buffered, as for users
+    program[-1] += "from collective.daemon.runtime import ready; ready('ready')"
+    reading, writing = os.pipe()
+    with open(reading, "rb"), open(writing, "wb") as pipe, open("/dev/full", "wb") as full:
+        os.write(writing, bytes(fcntl.fcntl(writing, fcntl.F_GETPIPE_SZ)))
+        for stdout in (full, pipe):
+            subprocess.run(program, stdout=stdout, timeout=20, check=True)
 
 
 def test_a_home_starts_again_where_it_was(tmp_path: Path) -> None:

@@ -257,9 +257,17 @@ def exit_within(seconds: float, observer: Observer, lock: Path | None = None) ->
 
 def ready(line: str) -> None:
     """Report readiness on stdout and to the service manager. On a terminal, also say how to stop the process."""
-    with contextlib.suppress(OSError):  # a file on a full disk
-        print(printable(line), flush=True)
-    notify_service_manager("READY=1", line)
+    text = f"{printable(line)}\n"
     if sys.stdout.isatty():
-        print("Leave it running. Ctrl-C stops it, and nothing that was stored is lost.", flush=True)
-        print("What goes wrong is said here; `collective logs` shows everything.", flush=True)
+        text += "Leave it running. Ctrl-C stops it, and nothing that was stored is lost.\n"
+        text += "What goes wrong is said here; `collective logs` shows everything.\n"
+
+    def write() -> None:
+        with contextlib.suppress(OSError):  # a full disk; past Python's buffer, whose flush would fail the exit
+            os.write(sys.stdout.fileno(), text.encode(sys.stdout.encoding, "replace"))
+
+    try:
+        threading.Thread(target=write, daemon=True).start()  # a pipe or terminal may block for ever
+    except RuntimeError:  # at the machine's thread limit
+        write()
+    notify_service_manager("READY=1", line)
