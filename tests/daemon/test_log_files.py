@@ -213,3 +213,12 @@ def test_lines_of_a_clock_that_was_ahead_are_not_the_newest(tmp_path: Path) -> N
     assert "present" in shown(tmp_path, "-n", "1")[0]
     assert len(shown(tmp_path)) == 2
     assert len(shown(tmp_path, "--since", "1m")) == 1
+
+
+def test_a_torn_line_does_not_swallow_the_next_event(tmp_path: Path) -> None:
+    """A full disk took half a line. What a process writes to its stderr follows that without a break."""
+    path, event = tmp_path / "mount.log", json.dumps({"time": "2027-01-04T15:12:56Z", "event": "whole"})
+    path.write_text(f"{event[:30]}{event}\n{event[:30]}")
+    LogFile(path, io.StringIO()).write(event)
+    assert path.read_text().splitlines()[-1] == event
+    assert [line.event for line in log_files.LogTail(path, "mount").new()] == ["", "whole", "", "whole"]

@@ -22,6 +22,7 @@ TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"  # in UTC; also that of the audit log
 MOST_BYTES = 8 << 20  # of one log file; one rotated file is kept too
 LAST_BYTES = 1 << 20  # of a log, searched for the error that a process ended with
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error
+_LINE_END = re.compile(rb'\n|(?=\{"time": ")')  # an event may follow a torn line where the log is a process's stderr
 # Earlier versions logged no severity; their events' names end with what happened.
 _OLD_ERROR = re.compile(r"(unexpected|broken|lost|fork|failed)$")
 _OLD_WARNING = re.compile(r"(ended|late|silent|refused|held|warning|unavailable|stalled|cut|full|away|doubt)$|not_")
@@ -50,7 +51,16 @@ class LogFile:
                 with open_log_file(self._path) as fresh:
                     os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
             if not self._is_stderr:
-                os.write(self._descriptor, line.encode(errors="replace") + b"\n")
+                start = b"\n" if _ends_mid_line(self._path) else b""
+                os.write(self._descriptor, start + line.encode(errors="replace") + b"\n")
+
+
+def _ends_mid_line(path: Path) -> bool:
+    """Whether the last write to a log, by whichever process, was cut short."""
+    with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:  # an empty file refuses the seek
+        file.seek(-1, os.SEEK_END)
+        return file.read(1) != b"\n"
+    return False
 
 
 def open_log_file(path: Path) -> io.FileIO:
@@ -110,7 +120,7 @@ class LogTail:
     def earlier(self) -> Iterator[LogLine]:
         """The lines of the rotated file."""
         with contextlib.suppress(OSError):
-            for line in self.path.with_suffix(".log.1").read_bytes().splitlines():
+            for line in filter(None, _LINE_END.split(self.path.with_suffix(".log.1").read_bytes())):
                 yield self._parse(line)
 
     def new(self) -> Iterator[LogLine]:
@@ -133,7 +143,7 @@ class LogTail:
         except OSError:
             return
         self._offset += len(added)
-        *lines, self._rest = (self._rest + added).split(b"\n")
+        *lines, self._rest = _LINE_END.split(self._rest + added)
         for line in lines:
             if line:
                 yield self._parse(line)
