@@ -124,6 +124,9 @@ def test_a_read_only_home_is_mounted_for_reading_alone(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(os, "open", open_read_only)
     monkeypatch.setattr(subprocess, "Popen", lambda _, pass_fds, **__: os.write(pass_fds[0], b"ready\n"))
+    with pytest.raises(Misconfigured, match=r"again for writing$"):  # SQLite could not create its index
+        mount_in_background(home, MountSettings(tmp_path / "library"), [])
+    (tmp_path / "catalog.db-shm").write_bytes(b"")
     with pytest.raises(Misconfigured, match="until then add --read-only"):
         mount_in_background(home, MountSettings(tmp_path / "library"), [])
     mount_in_background(home, MountSettings(tmp_path / "library", read_only=True), ["--read-only"])

@@ -15,7 +15,7 @@ from shlex import quote
 from collective.admission.member_keys import find_key_damage
 from collective.catalog.database.connection import NotUpgraded
 from collective.catalog.state.integrity import check_database
-from collective.core.disk_errors import HUNG_HINT
+from collective.core.disk_errors import HUNG_HINT, INODES_HINT, lacks_inodes
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
 from collective.core.pools import available_bytes, branches_of
@@ -151,6 +151,8 @@ def _disk(path: Path, *, holds_database: bool) -> Check:
     if holds_database and place is not None and place.kind in NETWORK_FILE_SYSTEMS:
         message = f"{path} is on another machine ({place.kind}), where SQLite's locks and WAL do not work"
         return Check("disk", "error", message, "keep the home on a local disk")
+    if lacks_inodes(path):
+        return Check("disk", "warning", f"{path} has no inodes left, so it takes no more files", INODES_HINT)
     free = available_bytes(path, branches_of(path))
     if free < LITTLE_SPACE_BYTES:
         return Check("disk", "warning", f"{path} has {format_size(free)} left", "make room")

@@ -43,7 +43,10 @@ def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iter
             raise
         if not settings.read_only:
             failure = disk_error(cause, f"a mount cannot keep its journal in {home.path}")
-            raise Misconfigured(failure.message, f"{failure.hint}; until then add --read-only") from cause
+            # SQLite cannot read the database without this file, which the last process to close it deletes
+            if os.path.exists(f"{os.path.realpath(home.database)}-shm"):
+                failure.hint += "; until then add --read-only"
+            raise failure from cause
         log_path = Path(os.devnull)
     reading, writing = os.pipe()
     arguments = [

@@ -98,7 +98,8 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
             os.close(ready_descriptor)
 
     home.check()
-    home.mounts.mkdir(mode=0o700, exist_ok=True)
+    with suppress(OSError):  # reading needs no record, and a journal reports its own failure
+        home.mounts.mkdir(mode=0o700, exist_ok=True)
     record = home.mounts / f"{os.getpid()}-{process_start(os.getpid())}.json"  # containers use the same pids
     try:
         if not is_awaited:
