@@ -52,6 +52,13 @@ def test_a_stdout_that_takes_nothing_neither_blocks_nor_fails_a_process() -> Non
             subprocess.run(program, stdout=stdout, timeout=20, check=True)
 
 
+def test_new_recovery_words_do_not_fail_for_their_date(tmp_path: Path) -> None:
+    """It is noted after they have replaced the old ones."""
+    (tmp_path / ".words-checked.new").mkdir()  # nothing can be written there
+    Home(tmp_path).note_words_checked(1.0)
+    assert Home(tmp_path).words_checked() is None
+
+
 def test_a_home_starts_again_where_it_was(tmp_path: Path) -> None:
     home, here = Home(tmp_path), feed_pb2.Endpoint(type="lan", grpc="127.0.0.1:8001")
     home.note_listening(here)

@@ -244,7 +244,8 @@ class Home(HomeFolder):
 
     def note_words_checked(self, now: float) -> None:
         """The owner has typed the recovery words, and they opened the key backup. `now` in seconds since 1970."""
-        replace_file(self.path / "words-checked", f"{now:.3f}\n".encode())
+        with contextlib.suppress(OSError):  # it only postpones a reminder, and new words are in force by now
+            replace_file(self.path / "words-checked", f"{now:.3f}\n".encode())
 
     def words_checked(self) -> float | None:
         """When that was last."""
