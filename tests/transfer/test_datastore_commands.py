@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film, tree_of
@@ -15,7 +16,7 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.retention import overflow, pins
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
-from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.errors import Conflict, Full, NotFound, Refused
 from collective.health.access_document import access_document
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
@@ -540,3 +541,12 @@ async def test_the_dashboard_lists_all_grants_of_a_large_home(members: World) ->
     datastores.grant_again(alice.writer, [one] * 359, b"/media", store)
     rows: Any = access_document(alice, 0.0, {})["grants"]
     assert len(rows) == 360
+
+
+async def test_a_revocation_that_cannot_be_sent_says_so(members: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await create(members, "alice", b"/media")
+    await grant(members, b"/media", feed_pb2.READ)
+    commands = service(members, "alice")
+    monkeypatch.setattr(commands.catalog.writer.heads_kept, "keep", Mock(side_effect=Full("the disk is full")))
+    request = control_pb2.RevokeRightsRequest(path=b"/media", subject="bob@media.collective")
+    assert "go by the old rights" in (await grants_of(commands).revoke(HERE, request)).notes[-1]

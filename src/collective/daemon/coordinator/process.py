@@ -105,7 +105,8 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
                         with suppress(TimeoutError):
                             await asyncio.wait_for(bucket_pages.tick(math.inf), LAST_PAGES_SECONDS)
             await parts.close()
-            home.socket.unlink(missing_ok=True)
+            with suppress(OSError):  # also on a read-only disk; the next start replaces it
+                home.socket.unlink()
 
 
 async def _serve(

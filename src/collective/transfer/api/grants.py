@@ -132,7 +132,11 @@ class GrantService:
                 notes.append("what was fetched before cannot be taken back")
             return control_pb2.RevokeRightsReply(withdrawn=taken, notes=notes)
 
-        return await self.catalog.change(take_back)
+        reply = await self.catalog.change(take_back)
+        await self.catalog.write(self.catalog.writer.keep_heads)
+        if self.catalog.writer.head_failure is not None:
+            reply.notes.append("other homes go by the old rights while the owner's disk is full or fails: see `status`")
+        return reply
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
         notes = []
