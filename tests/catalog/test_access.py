@@ -491,4 +491,5 @@ def test_a_right_that_lapses_with_its_giver_is_not_said_to_be_kept(federation: T
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.SHARE], everybody)
     giver = f"coord@bob.{FEDERATION}"
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"carol@{FEDERATION}", granted_by=giver)
-    assert not Revocation(alice.own_domain, b"/media", [], everybody).notes(alice.reader, federation.clock.wall())
+    (note,) = Revocation(alice.own_domain, b"/media", [], everybody).notes(alice.reader, federation.clock.wall())
+    assert note.startswith("this ends too")

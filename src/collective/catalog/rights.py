@@ -16,9 +16,9 @@ from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
-from collective.catalog.invites import give_promised
+from collective.catalog.invites import give_promised, invites_of
 from collective.catalog.models import DataStore, path_text
-from collective.catalog.permissions import path_covers
+from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -26,6 +26,8 @@ from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
 
 SHARED = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE})
+LIST_INVITES = "collective federation invite list"
+Grants = Sequence[feed_pb2.Grant]
 
 
 @dataclass(frozen=True)
@@ -91,6 +93,7 @@ class Revocation:
         lapsed = _lapsed_shares(reader, self.owner, left, now)
         kept = self._kept(reader, withdrawn, [grant for grant in left if grant not in lapsed], now)
         notes = [f"{member_identity(domain)} keeps a right by another grant: {reason}" for domain, reason in kept]
+        notes += self._side_effects(reader, withdrawn, left, lapsed, now)
         is_read = not self.rights or feed_pb2.READ in self.rights
         paths = [grant.path for grant in withdrawn if is_read and feed_pb2.READ in grant.rights]
         for old in (store for store in reader.datastores() if store.is_orphaned):
@@ -111,6 +114,23 @@ class Revocation:
                         f" {path_text(new.path)} had before its adoption, from {where}"
                     )
         return list(dict.fromkeys(notes))
+
+    def _side_effects(
+        self, reader: Reader, withdrawn: Grants, left: Grants, lapsed: Grants, now: float
+    ) -> Iterator[str]:
+        """Grants that stay below the path, grants that end with these, and invites that would give the rights anew."""
+        below = [one for one in left if one not in lapsed and _shown_path(reader, one).startswith(self.path + b"/")]
+        for grant in withdrawn:
+            taken = _with_rights(grant, grant.id, self.rights or grant.rights)
+            yield from (f"another grant stays: {line}" for line in overlapping(reader, taken, below, now))
+        before = _lapsed_shares(reader, self.owner, reader.grants_of(self.owner), now) if lapsed else []
+        for grant in lapsed:
+            if grant not in before:
+                yield f"this ends too, since it was passed on: {_described(reader, grant)}"
+        for found in invites_of(reader, self.owner) if "*" not in self.subject else ():
+            if found.terms.for_domain == member_domain(self.subject) and found.state(now * 1000) == "open":
+                for path in (one.path for one in found.terms.grants if _are_nested(one.path, self.path)):
+                    yield f"an open invite gives that member rights in {path_text(path)}: {LIST_INVITES}"
 
     def _left(
         self, reader: Reader, withdrawn: Sequence[feed_pb2.Grant], changes: Sequence[GrantChange]
@@ -168,6 +188,28 @@ def shorten_to(writer: FeedWriter, made: feed_pb2.Grant) -> list[feed_pb2.Grant]
     if changes:
         writer.publish(*changes)
     return shortened
+
+
+def overlapping(reader: Reader, grant: feed_pb2.Grant, others: Grants, at: float) -> Iterator[str]:
+    """Describe those of the `others` that give one of a grant's subjects one of its rights, above or below its path.
+    `at` in seconds since 1970."""
+    federation_domain, path = reader.federation_domain(), _shown_path(reader, grant)
+    members = [FederatedAddress("coord", domain) for domain in reader.active_members()]
+    subjects = [one for one in members if parse_pattern(grant.subject).includes(one, federation_domain)]
+    for other in others:
+        common, pattern = _with_rights(other, other.id, grant.rights), parse_pattern(other.subject)
+        is_theirs = other.subject == grant.subject or any(pattern.includes(one, federation_domain) for one in subjects)
+        if common.rights and is_theirs and not has_expired(other, at) and _are_nested(path, _shown_path(reader, other)):
+            yield _described(reader, common)
+
+
+def _are_nested(one: bytes, other: bytes) -> bool:
+    return bool(one and other) and (path_covers(one, other) or path_covers(other, one))
+
+
+def _described(reader: Reader, grant: feed_pb2.Grant) -> str:
+    rights = ", ".join(map(feed_pb2.Right.Name, grant.rights))
+    return f"{grant.subject} may {rights} in {path_text(_shown_path(reader, grant))}"
 
 
 def _has_held(reader: Reader, store: DataStore, member: str) -> bool:

@@ -79,10 +79,10 @@ def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool) -> Non
     note(*reply.notes)
     lines = []
     for one in reply.withdrawn:
-        taken = [right for right in one.rights if not request.rights or right in request.rights]
+        one.rights[:] = [right for right in one.rights if not request.rights or right in request.rights]
         done = "Would take back" if dry_run else "Taken back"
         where = shown_name(one.path) if one.path.startswith(plain_path(path) + b"/") else path
-        lines.append(f"{done} in {where}: {one.subject} may not {right_words(taken)} any more")
+        lines.append(f"{done} in {where}: {one.subject} may not {right_words(one.rights)} any more")
     withdrawn = [grant_dict(one) for one in reply.withdrawn]
     print_result({"path": path, "dry_run": dry_run, "withdrawn": withdrawn}, dict.fromkeys(lines))
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass
+from functools import partial
 from shlex import quote
 
 from collective.catalog import Catalog, datastores, maintenance
@@ -11,7 +13,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import ORPHANED_HINT, path_text
 from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
-from collective.catalog.rights import Revocation, check_may_share, revoke, shorten_to
+from collective.catalog.rights import Revocation, check_may_share, overlapping, revoke, shorten_to
 from collective.core.address import (
     FederatedAddress,
     member_domain,
@@ -100,8 +102,14 @@ class GrantService:
         if self._place(request.path)[0] != self.own_address.domain:
             raise Refused("that is no DataStore of this member")
         rights = list(request.rights)
-        await asyncio.to_thread(check_may_share, self.catalog.writer, request.path, rights, request.subject, giver, now)
-        return await self._grant(caller, request)
+        check = partial(check_may_share, self.catalog.writer, request.path, rights, request.subject, giver)
+        await asyncio.to_thread(check, now)
+        reply = await self._grant(caller, request)
+        try:
+            await asyncio.to_thread(check, (request.valid_until_milliseconds or math.inf) / 1000 - 1)
+        except Refused:
+            reply.notes.append("it ends earlier, when your own rights there end")
+        return reply
 
     async def unshare(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
         """Take back what the caller's member passed on."""
@@ -179,17 +187,10 @@ class GrantService:
         return control_pb2.GrantRightsReply(grant=granted, notes=notes)
 
     def _outlasting(self, given: feed_pb2.Grant) -> list[str]:
-        """Notes on the rights that a single subject keeps by other grants after this one has ended."""
-        if not given.valid_until_milliseconds or "*" in given.subject:
-            return []
+        """Notes on other grants that give the same rights after this one has ended."""
         reader, then = self.catalog.reader, given.valid_until_milliseconds / 1000 + 1
-        places = [(one, b"") for one in reader.own_datastores() if path_covers(given.path, one.path)]
-        verdicts = (
-            reader.may(_component(reader, given.subject), right, store.feed_id, inside, now=then)
-            for store, inside in places or [reader.tree.datastore_at(given.path, reader.own_domain)]
-            for right in given.rights
-        )
-        return [*dict.fromkeys(f"another grant lasts longer: {one.reason}" for one in verdicts if one.allowed)]
+        others = reader.grants_of(reader.own_domain) if given.valid_until_milliseconds else []
+        return [f"another grant lasts longer: {line}" for line in overlapping(reader, given, others, then)]
 
     def _has(self, given: feed_pb2.Grant, right: int) -> bool:
         """Whether a grant's subject has a right, by any grant, in all DataStores that the grant covers."""
