@@ -49,7 +49,11 @@ def test_datastores_of_the_configuration(federation: Federation, tmp_path: Path)
     alice.ok("datastore", "rename", "/music", "/songs")
     alice.stop()
     document["datastores"].append({"path": "/last"})
+    document["datastores"][1] |= {"permissions": [], "cross_member": False}
     config.write_text(json.dumps(document))
     alice.start()
     wait_for(lambda: "/last" in made(), "the DataStore that is new in the configuration", 10)
     assert made().keys() & {"/music", "/songs"} == {"/songs"}, "a renamed one is not made again"
+    log = (alice.path / "coordinator.log").read_text()
+    assert log.count("differs from the configuration") == 1
+    assert "/films exists and differs from the configuration (cross_member, permissions)" in log

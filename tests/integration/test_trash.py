@@ -55,6 +55,9 @@ def test_a_path_with_datastores_below_is_restored_whole(federation: Federation, 
     restored = alice.ok("trash", "restore", "/photos").out
     assert [line.split()[1] for line in restored.splitlines()] == ["/photos", "/photos/raw"]
     assert "/photos/raw/a/file" in alice.ok("ls", "-R", "/photos", "--json").out
+    alice.ok("datastore", "set", "/photos/scans", "--append-only")
+    for option in ([], ["--dry-run"]):
+        assert "append-only" in alice.run("rm", "-r", *option, "/photos/scans/a").err
     assert alice.run("trash", "restore", "/photos").code == 1
 
 

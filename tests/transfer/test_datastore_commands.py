@@ -25,7 +25,7 @@ from collective.transfer.api.trash import TrashService
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 HERE = cast(Caller, cast(Any, type("Local", (), {"identity": None})()))
 
@@ -81,6 +81,28 @@ async def test_an_end_shortens_the_earlier_grant_of_those_rights(members: World,
     assert may(feed_pb2.DELETE, 1000)
     assert "replaces" not in await write_for(900, "*@media.collective")
     assert "another grant lasts longer: *@media.collective may WRITE" in await write_for(200)
+    assert "another grant lasts longer: bob@media.collective may WRITE" in await write_for(50, "*@media.collective")
+
+
+async def test_rights_that_stay_or_end_beside_a_revocation_are_named(members: World) -> None:
+    """A grant on a folder inside, what the member passed on, and an invite that is still open."""
+    await create(members, "alice", b"/media")
+    alice, bob = members.members["alice"].catalog, "bob@media.collective"
+    put(alice, b"/media/kids/file")
+    await grant(members, b"/media", feed_pb2.WRITE, feed_pb2.SHARE)
+    await grant(members, b"/media/kids", feed_pb2.WRITE, feed_pb2.DELETE)
+    passed_on = ([feed_pb2.WRITE], "carol@media.collective")
+    datastores.grant(alice.writer, b"/media", *passed_on, granted_by="coord@bob.media.collective")
+    terms = admission_pb2.InviteTerms(for_domain="bob.media.collective", max_uses=1, expires_milliseconds=1 << 50)
+    terms.grants.add(path=b"/media", rights=[feed_pb2.WRITE])
+    invite = feed_pb2.Invite(id=b"i" * 16, public_key=b"k" * 32, tag=b"t" * 32, terms=terms.SerializeToString())
+    alice.writer.publish(invite)
+    request = control_pb2.RevokeRightsRequest(path=b"/media", subject=bob)
+    assert (await grants_of(service(members, "alice")).revoke(HERE, request)).notes == [
+        f"another grant stays: {bob} may WRITE in /media/kids",
+        "this ends too, since it was passed on: carol@media.collective may WRITE in /media",
+        "an open invite gives that member rights in /media: collective federation invite list",
+    ]
 
 
 @pytest.mark.parametrize("is_dry_run", [False, True])
@@ -409,17 +431,17 @@ async def test_the_trash_of_a_deleted_datastore_is_emptied_by_its_old_path(
     assert (await trash.empty(HERE, control_pb2.EmptyTrashRequest(path=path))).contents == contents
 
 
-async def test_a_client_cannot_shorten_append_only_by_the_strategy(members: World) -> None:
+async def test_neither_a_client_nor_another_strategy_shortens_append_only(members: World) -> None:
     """Backups are kept for 90 days unless a time was set, all else for 30."""
     commands, limits = service(members, "alice"), control_pb2.DataStoreLimits(append_only=True)
     await commands.create_datastore(HERE, control_pb2.CreateDataStoreRequest(path=b"/backups", limits=limits))
     client = cast(Caller, type("Client", (), {"identity": object()})())
     request = control_pb2.CreateDataStoreRequest(path=b"/backups", strategy=feed_pb2.MEDIA)
-    with pytest.raises(Refused, match="append-only"):
-        await commands.create_datastore(client, request)
-    request.limits.keep_seconds = commands.datastore_named(b"/backups", "").limits.keep_seconds
     reply = await commands.create_datastore(client, request)
     assert (reply.datastore.strategy, reply.datastore.limits.keep_seconds) == (feed_pb2.MEDIA, 90 * 86_400)
+    request.limits.keep_seconds = 30 * 86_400
+    with pytest.raises(Refused, match="append-only"):
+        await commands.create_datastore(client, request)
 
 
 async def test_the_dashboard_lists_no_grants_of_deleted_datastores_or_to_removed_members(

@@ -261,7 +261,10 @@ def limits_with(
 
 def _apply_settings(definition: feed_pb2.DataStoreDefinition, settings: control_pb2.CreateDataStoreRequest) -> None:
     """Set what is given; the rest stays. An empty value removes a key of the metadata."""
+    keep_seconds = limits_of(definition).keep_seconds
     definition.strategy = settings.strategy or definition.strategy
+    if limits_of(definition).keep_seconds < keep_seconds:  # the new strategy's default
+        definition.keep_seconds = keep_seconds
     definition.replicas = settings.replicas or definition.replicas
     definition.metadata.update(settings.metadata)
     for key in [key for key, value in definition.metadata.items() if not value]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -67,6 +68,8 @@ def settings_request(
     Misconfigured, Refused."""
     keep, quota, overflow = options["keep"], options["quota"], options["overflow"]
     check_number("--keep-versions", options["keep_versions"] or 0)
+    if keep is not None and re.search(r"\d\s*M\b", keep):
+        raise Misconfigured(f"--keep {keep} could mean minutes or months", "write it as 180d or 6min")
     limits = control_pb2.DataStoreLimits(
         keep_seconds=int(parse_duration(keep)) if keep is not None else None,
         keep_versions=options["keep_versions"],

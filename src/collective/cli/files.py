@@ -162,12 +162,14 @@ def _check_names(sources: tuple[Path, ...]) -> None:
     """Raises: Refused if two sources have the same name: one would replace the other. So do cp and mv."""
     seen: dict[str, Path] = {}
     for source in sources:
-        if source.name in seen:
-            raise Refused(
-                f"{seen[source.name]} and {source} would have the same name in the library",
-                "store them one at a time, in different folders",
-            )
-        seen[source.name] = source
+        is_nameless = source.name in ("", "..") and len(sources) > 1  # what is in it goes straight into the folder
+        for one in source.iterdir() if is_nameless else [source]:
+            if one.name in seen:
+                raise Refused(
+                    f"{seen[one.name]} and {one} would have the same name in the library",
+                    "store them one at a time, in different folders",
+                )
+            seen[one.name] = one
 
 
 def _check_level(result: PutResult, address: str, level: str | None) -> None:

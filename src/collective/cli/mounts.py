@@ -75,7 +75,11 @@ def _permission_bits(context: click.Context, parameter: click.Parameter, value: 
     type=click.IntRange(0),
     help="Show this user as the owner of everything (default: an ordinary user who mounts).",
 )
-@click.option("--gid", type=click.IntRange(0), help="Show this group on everything (default: as --uid).")
+@click.option(
+    "--gid",
+    type=click.IntRange(0),
+    help="Show this group on everything (default: that of an ordinary user who mounts).",
+)
 @click.option(
     "--umask",
     metavar="BITS",

@@ -214,7 +214,8 @@ class PermissionConfig(Section):
 
 
 class DataStoreConfig(Section):
-    """A DataStore that the coordinator creates at its start when it is missing. Later changes are made by command."""
+    """A DataStore that the coordinator creates at its start when it is missing. Later changes are made by command; the
+    log of a start warns of differences."""
 
     path: Annotated[str, "path in the library", parsed_by(datastore_path)] = Field(
         description="Where it stands in the library, such as `/media/movies`."

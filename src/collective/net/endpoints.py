@@ -147,11 +147,12 @@ def parse_endpoint(text: str) -> NetworkEndpoint:
 
 
 def parse_endpoints(text: str) -> list[NetworkEndpoint]:
-    """Endpoints joined by commas; a number alone is the LANE of the one before it. Raises: Misconfigured."""
+    """Endpoints joined by commas; a number alone is the LANE of the one before it; `none` is no endpoint. Raises:
+    Misconfigured."""
     parts: list[str] = []
     for part in filter(None, map(str.strip, text.split(","))):
         if part.isdecimal() and parts:
             parts[-1] += f",{part}"
         else:
             parts.append(part)
-    return [parse_endpoint(part) for part in parts]
+    return [parse_endpoint(part) for part in parts if part != "none"]

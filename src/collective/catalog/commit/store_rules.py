@@ -8,11 +8,13 @@ from __future__ import annotations
 import errno
 import stat
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.preconditions import CommitView
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import member_of
 from collective.catalog.queries.space_used import count_used, note_overwritten
 from collective.catalog.state.kept_files import (
@@ -23,10 +25,27 @@ from collective.catalog.state.kept_files import (
     refusal,
 )
 from collective.catalog.tree.operations import RENAME_EXCHANGE, InodeRow
+from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
 Refusal = tuple[str, int]
 """(reason, errno)."""
+
+
+def check_removals(
+    writer: FeedWriter, store: DataStore, removals: Iterable[feed_pb2.TreeOperation], now: float
+) -> Iterator[None]:
+    """For a dry run: judge this home's unlinks by rights and append-only, one at each step. Raises: Refused."""
+    view = CommitView(writer.reader, store)
+    rights = WritersRights(writer, view, writer.own_domain, now)
+    append_only = AppendOnly(writer, view, writer.own_domain, now) if store.limits.append_only else None
+    for operation in removals:
+        if (node := view.node(operation.unlink.inode)) is not None:  # else it is only queued here
+            if reason := rights.check(operation):
+                raise Refused(reason)
+            if append_only is not None and not node.is_directory and not append_only.allows(operation):
+                raise Refused(refusal(store))
+        yield
 
 
 class StoreRules:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -11,9 +11,10 @@ from cryptography import x509
 
 from collective.admission import open_home_keys
 from collective.catalog import Catalog
-from collective.core.address import FederatedAddress
+from collective.catalog.queries.reader import Reader
+from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import CollectiveError, Misconfigured
-from collective.daemon.config import CoordinatorConfig, config_warnings
+from collective.daemon.config import CoordinatorConfig, DataStoreConfig, config_warnings
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
 from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.daemon.home import Home
@@ -21,6 +22,7 @@ from collective.health import Finding
 from collective.health.expected_absence import parse_machine_names
 from collective.identity import load_certificate
 from collective.net.endpoints import is_loopback, parse_host_port
+from collective.wire import feed_pb2
 
 
 @dataclass
@@ -118,6 +120,28 @@ def start_warnings(context: HomeContext) -> Iterator[str]:
     if left_out := [domain for domain in members if not context.trust.is_trusted(domain)]:
         yield f"this home does not deal with {', '.join(left_out)}: federation.trusted_domains does not name them"
     yield from _listening_warnings(context, context.settings)
+    yield from _datastore_warnings(context.catalog.reader, context.config.datastores)
+
+
+def _datastore_warnings(reader: Reader, configured: Iterable[DataStoreConfig]) -> Iterator[str]:
+    """The configuration only creates DataStores. What it says about one that exists may be untrue."""
+    stores = {store.path: store for store in reader.own_datastores()}
+    for wanted in configured:
+        if not wanted.is_owned_by(reader.own_domain) or (store := stores.get(wanted.path.encode())) is None:
+            continue
+        said = {(str(parse_pattern(one.subject)), right.upper()) for one in wanted.permissions for right in one.rights}
+        grants = reader.grants(store.feed_id)
+        given = {(one.subject, feed_pb2.Right.Name(right)) for one in grants for right in one.rights}
+        differs = {
+            "strategy": wanted.strategy and feed_pb2.Strategy.Value(wanted.strategy.upper()) != store.strategy,
+            "replicas" if wanted.cross_member else "cross_member": wanted.copies not in (0, store.replicas),
+            "permissions": "permissions" in wanted.model_fields_set and said != given,
+        }
+        if keys := ", ".join(key for key, is_different in differs.items() if is_different):
+            yield (
+                f"{wanted.path} exists and differs from the configuration ({keys}), which only creates DataStores:"
+                " change it with `collective datastore set`, `grant` or `revoke`"
+            )
 
 
 def _differs_from(root: x509.Certificate, named: str) -> str:

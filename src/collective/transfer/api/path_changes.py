@@ -24,6 +24,7 @@ from blake3 import blake3
 
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
+from collective.catalog.commit.store_rules import check_removals
 from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.requests import planners, versions
@@ -182,6 +183,9 @@ class PathChangeService:
             store, rest = self._place(request)
             if store.readable:
                 plans.append((yield from planners.planning(self.catalog.writer, request.id, asked, actor)))
+                if request.HasField("check_removal"):
+                    removals = (change.operation for change in plans[0].changes)
+                    yield from check_removals(self.catalog.writer, store, removals, self.catalog.clock.wall())
             else:
                 plans.append(self._drop_in(request, store, rest, actor))
 
