@@ -128,3 +128,24 @@ async def test_emptying_the_trash_as_gnome_and_kde_do(need_fuse: None, tmp_path:
 
     async with serving(tmp_path, "--uvloop"):
         await away(work)
+
+
+async def test_nothing_is_copied_into_the_trash(need_fuse: None, tmp_path: Path) -> None:
+    """trash-cli copies what it cannot rename, such as a whole DataStore; the copy would lie in another one."""
+    library, trash = tmp_path / "mount", tmp_path / "mount" / ".Trash-0"
+
+    def work() -> None:
+        (library / "backups" / "secret").write_text("secret")
+        for name in ("", "files", "info"):
+            os.chmod(trash / name, 0o700)
+        with pytest.raises(PermissionError):
+            os.chmod(trash, 0o777)
+        with pytest.raises(PermissionError):
+            shutil.move(library / "backups", trash / "files" / "backups")
+        with pytest.raises(PermissionError):
+            shutil.copy(library / "backups" / "secret", trash / "files")
+        assert os.listdir(library / "backups") == ["secret"]
+        assert list(library.glob("*/.Trash-*")) == []
+
+    async with serving(tmp_path, "--uvloop"):
+        await away(work)

@@ -68,16 +68,18 @@ class TrashPlaces:
 
     async def for_new(self, parent_ino: int, name: bytes, beside: int = 0, old_name: bytes = b"") -> int:
         """The real directory for a new name; in the DataStore of the inode `beside`, if given. A file that is renamed
-        has `old_name` in that folder. A trashed file's note is stored first."""
+        has `old_name` in that folder. A trashed file's note is stored first. Raises: EPERM for a copy."""
         if not is_trash(parent_ino):
             return parent_ino
         with suppress(NotFound):
             return self._trash.folder_with(parent_ino, name)
+        folder = trash_folder(parent_ino)
+        if not beside and folder.part not in (TOP, INFO):  # a program whose rename was refused tries to copy instead
+            raise OSError(errno.EPERM, "a file gets into the trash by a rename, which keeps it in its DataStore")
         beside = beside or self._folder_of_noted(parent_ino, name) or next(iter(self._view.tops()), 0)
         if not beside:
             return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores
         real = await self._real_folder(parent_ino, beside)
-        folder = trash_folder(parent_ino)
         if folder.part == FILES and (note := (folder.sibling(INFO), name + NOTE_SUFFIX)) in self._trash.drafts:
             await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
         return real

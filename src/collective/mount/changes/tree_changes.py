@@ -268,6 +268,8 @@ class TreeChanges:
         """Mode, owner and times; the size is content."""
         asked = with_storable_times(asked)
         node = self._view.get(ino)
+        if is_trash(ino) and asked == AttributeChange(mode=stat.S_IMODE(node.mode)):
+            return  # trash-cli sets the mode that it has already
         store = self._view.writable_store(node)
         if not node.link_count:
             self._view.amend(node, asked, self._wall_ns())
