@@ -57,6 +57,13 @@ async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
     assert "files since removed" not in await grant(members, b"/media", feed_pb2.WRITE)
 
 
+async def test_only_a_whole_datastore_is_called_a_drop_box(members: World) -> None:
+    await create(members, "alice", b"/media")
+    put(members.members["alice"].catalog, b"/media/inbox/file")
+    assert "of no use without READ" in await grant(members, b"/media/inbox", feed_pb2.WRITE)
+    assert "small new files can be put in" in await grant(members, b"/media", feed_pb2.WRITE)
+
+
 @pytest.mark.parametrize("path", [b"/media", b"/media/folder"])
 async def test_an_end_shortens_the_earlier_grant_of_those_rights(members: World, path: bytes) -> None:
     store_id = (await create(members, "alice", b"/media")).datastore.feed_id

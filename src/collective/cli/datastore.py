@@ -125,7 +125,7 @@ def rename(path: str, new_path: str, yes: bool) -> None:
     "--metadata",
     multiple=True,
     metavar="KEY=VALUE",
-    help="A note about it; an empty value removes the note. May be repeated.",
+    help="A note about it, which every member can read; an empty value removes the note. May be repeated.",
 )
 @click.option(
     "--backup-within",

@@ -105,10 +105,15 @@ def limit_lines(info: control_pb2.DataStoreInfo) -> Iterator[str]:
     if limits.append_only:
         kept = shown_duration(limits.keep_seconds)
         yield f"append-only: files can be changed and removed {kept} after they were written"
+
+    def usage(used_bytes: int, quota_bytes: int) -> str:
+        quota = format_size(quota_bytes)
+        return f"{format_size(used_bytes)} of {quota} are used" if info.readable else quota
+
     if limits.quota_bytes:
-        yield f"quota: {format_size(sum(info.used_by_member.values()))} of {format_size(limits.quota_bytes)} are used"
-        earlier = format_size(max(0, info.stored_bytes - info.size_bytes))
-        yield f"removed files and earlier versions: {earlier} of as much again"
+        yield f"quota: {usage(sum(info.used_by_member.values()), limits.quota_bytes)}"
+        if info.readable:
+            earlier = format_size(max(0, info.stored_bytes - info.size_bytes))
+            yield f"removed files and earlier versions: {earlier} of as much again"
     for member, quota_bytes in sorted(limits.member_quotas.items()):
-        used = info.used_by_member.get(member, 0)
-        yield f"quota of {member_identity(member)}: {format_size(used)} of {format_size(quota_bytes)} are used"
+        yield f"quota of {member_identity(member)}: {usage(info.used_by_member.get(member, 0), quota_bytes)}"

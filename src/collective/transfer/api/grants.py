@@ -30,6 +30,8 @@ from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, feed_pb2
 
 FORWARD_SECONDS = 10.0
+DROP_BOX = "WRITE without READ is a drop box: small new files can be put in, nothing can be listed or read"
+FOLDER_NEEDS_READ = "WRITE in a folder is of no use without READ of its DataStore; a drop box is a DataStore of its own"
 
 
 @dataclass(frozen=True)
@@ -179,9 +181,8 @@ class GrantService:
                 "who has SHARE may pass on the rights that he has, to single members, for as long as he has them"
             )
         if feed_pb2.WRITE in request.rights and not await asyncio.to_thread(self._has, granted, feed_pb2.READ):
-            notes.append(
-                "WRITE without READ is a drop box: small new files can be put in, nothing can be listed or read"
-            )
+            is_whole = any(path_covers(granted.path, one.path) for one in self.catalog.reader.own_datastores())
+            notes.append(DROP_BOX if is_whole else FOLDER_NEEDS_READ)
         if feed_pb2.DELETE in request.rights and not await asyncio.to_thread(self._has, granted, feed_pb2.WRITE):
             notes.append("removing needs WRITE too")
         return control_pb2.GrantRightsReply(grant=granted, notes=notes)
@@ -204,7 +205,8 @@ class GrantService:
             return parse_pattern(other.subject).includes(parse_address(given.subject), federation_domain)
 
         covered = [store for store in self.catalog.reader.own_datastores() if path_covers(given.path, store.path)]
-        return all(any(map(includes, self.catalog.reader.grants(store.feed_id))) for store in covered)
+        store_ids = [store.feed_id for store in covered] or [given.feed_id]  # that of a folder
+        return all(any(map(includes, self.catalog.reader.grants(store_id))) for store_id in store_ids)
 
     def _place(self, address: bytes) -> tuple[str, bytes]:
         """(owner, the path at the owner's home) of a path, which `@` and its owner's domain may follow. A path above
