@@ -6,6 +6,7 @@ import os
 import shutil
 import stat
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -140,12 +141,38 @@ async def test_nothing_is_copied_into_the_trash(need_fuse: None, tmp_path: Path)
             os.chmod(trash / name, 0o700)
         with pytest.raises(PermissionError):
             os.chmod(trash, 0o777)
-        with pytest.raises(PermissionError):
+        with pytest.raises(shutil.Error):
             shutil.move(library / "backups", trash / "files" / "backups")
+        with open(trash / "files" / "reserved", "xb", buffering=0) as file, pytest.raises(OSError, match="descriptor"):
+            file.write(b"secret")
+        with pytest.raises(PermissionError):
+            (trash / "files" / "reserved").write_text("secret")
         with pytest.raises(PermissionError):
             shutil.copy(library / "backups" / "secret", trash / "files")
         assert os.listdir(library / "backups") == ["secret"]
         assert list(library.glob("*/.Trash-*")) == []
+
+    async with serving(tmp_path, "--uvloop"):
+        await away(work)
+
+
+async def test_a_name_is_reserved_and_then_replaced(need_fuse: None, tmp_path: Path) -> None:
+    """As Rust's crate `trash` does. A file without a note in another DataStore attracts no note of its name."""
+    library, trash = tmp_path / "mount", tmp_path / "mount" / ".Trash-0"
+
+    def work() -> None:
+        for name, make in (("file", partial(Path.touch, exist_ok=False)), ("folder", Path.mkdir)):
+            make(library / "backups" / name)
+            (trash / "info" / f"{name}.trashinfo").write_text("[Trash Info]")
+            make(trash / "files" / name)
+            os.rename(library / "backups" / name, trash / "files" / name)
+        assert sorted(os.listdir(trash / "files")) == ["file", "folder"]
+        (trash / "info" / "file.trashinfo").unlink()
+        (library / "media" / "file").touch()
+        (trash / "info" / "file.trashinfo").write_text("Path=media/file")
+        with pytest.raises(OSError, match="cross-device"):
+            os.rename(library / "media" / "file", trash / "files" / "file")
+        assert names_in_datastores(library) == ["backups/files/file", "backups/info/folder.trashinfo"]
 
     async with serving(tmp_path, "--uvloop"):
         await away(work)

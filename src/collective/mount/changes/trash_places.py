@@ -3,7 +3,8 @@
 A program writes the note `info/NAME.trashinfo` first, and renames the file to `files/NAME` afterwards. The note names
 the file's path, so only readers of that file's DataStore may get it. Until the rename shows which one that is, the note
 is a draft: an open file without a name in any DataStore, which only this mount shows. `directorysizes` is a cache that
-names trashed folders of all DataStores, and stays a draft. Drafts end with the mount.
+names trashed folders of all DataStores, and stays a draft. Rust's crate `trash` reserves `files/NAME` with an empty
+file or folder, a placeholder, and renames over it: that is a draft too. Drafts end with the mount.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from collective.mount.changes.view import TreeView
 Entry = tuple[int, bytes]
 NOTE_SUFFIX = b".trashinfo"
 SIZES_CACHE = b"directorysizes"
+COPY_REFUSED = "a file gets into the trash by a rename, which keeps it in its DataStore"
 MOST_DRAFTS = 256  # a program has one or two at a time; the others are of programs that died
 MOST_NOTE_BYTES = 1 << 16  # the longest path, escaped, has 12 KiB
 
@@ -71,16 +73,18 @@ class TrashPlaces:
         has `old_name` in that folder. A trashed file's note is stored first. Raises: EPERM for a copy."""
         if not is_trash(parent_ino):
             return parent_ino
-        with suppress(NotFound):
-            return self._trash.folder_with(parent_ino, name)
         folder = trash_folder(parent_ino)
-        if not beside and folder.part not in (TOP, INFO):  # a program whose rename was refused tries to copy instead
-            raise OSError(errno.EPERM, "a file gets into the trash by a rename, which keeps it in its DataStore")
-        beside = beside or self._folder_of_noted(parent_ino, name) or next(iter(self._view.tops()), 0)
-        if not beside:
-            return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores
-        real = await self._real_folder(parent_ino, beside)
-        if folder.part == FILES and (note := (folder.sibling(INFO), name + NOTE_SUFFIX)) in self._trash.drafts:
+        try:
+            real = self._trash.folder_with(parent_ino, name)
+        except NotFound:
+            if not beside and folder.part not in (TOP, INFO):  # a program whose rename was refused tries to copy
+                raise OSError(errno.EPERM, COPY_REFUSED) from None
+            place = beside or self._folder_of_note(parent_ino, name) or next(iter(self._view.tops()), 0)
+            if not place:
+                return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores
+            real = await self._real_folder(parent_ino, place)
+        note = folder.sibling(INFO), name + NOTE_SUFFIX
+        if folder.part == FILES and note in self._trash.drafts and real >> NUMBER_BITS == beside >> NUMBER_BITS:
             await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
         return real
 
@@ -95,12 +99,12 @@ class TrashPlaces:
             ino = self._view.lookup(ino, name).ino
         return ino
 
-    def _folder_of_noted(self, parent_ino: int, name: bytes) -> int:
-        """The real folder of the trashed file that a note is about, also under a temporary name; 0 without one."""
-        folder = trash_folder(parent_ino)
-        if folder.part == INFO and (noted := name.rpartition(NOTE_SUFFIX)[0]):
+    def _folder_of_note(self, parent_ino: int, name: bytes) -> int:
+        """The real folder of the stored note that has this name, or that a file of this temporary name will replace; 0
+        without one."""
+        if trash_folder(parent_ino).part == INFO:
             with suppress(NotFound):
-                return self._trash.folder_with(folder.sibling(FILES), noted)
+                return self._trash.folder_with(parent_ino, name.rpartition(NOTE_SUFFIX)[0] + NOTE_SUFFIX)
         return 0
 
     # ------------------------------------------------------------------ drafts
@@ -111,7 +115,11 @@ class TrashPlaces:
             return False
         if (part := trash_folder(parent_ino).part) == TOP:
             return name.startswith(SIZES_CACHE)
-        return part == INFO and NOTE_SUFFIX in name and not self._folder_of_noted(parent_ino, name)
+        return part == INFO and NOTE_SUFFIX in name and not self._folder_of_note(parent_ino, name)
+
+    def is_placeholder(self, ino: int) -> bool:
+        """Whether an inode is a draft in `files`. Nothing may be written into it: that would be lost."""
+        return any(one == ino and trash_folder(entry[0]).part == FILES for entry, one in self._trash.drafts.items())
 
     async def make_draft(self, entry: Entry, new: NewInode) -> Node:
         """An empty one. Raises: FileExistsError; Refused or EPERM where nothing can be trashed."""
@@ -125,7 +133,8 @@ class TrashPlaces:
         node = top.without_name()._replace(ino=top.ino - top.number + number, number=number, size_bytes=0)
         node = node._replace(mode=new.mode, uid=new.uid, gid=new.gid, mtime_ns=now, ctime_ns=now, atime_ns=now)
         self._view.overlay.kept[node.ino] = RetainedInode(node, Inline(b""), {})
-        self._handles[node.ino] = self._files.hold(node)
+        if not node.is_directory:
+            self._handles[node.ino] = self._files.hold(node)
         self._trash.drafts[entry] = node.ino
         if len(self._trash.drafts) > MOST_DRAFTS:
             self.discard_draft(next(iter(self._trash.drafts)))
@@ -136,7 +145,10 @@ class TrashPlaces:
         if (ino := self._trash.drafts.pop(entry, None)) is None:
             return None
         node = self._view.overlay.kept[ino].node
-        self._files.release(self._handles.pop(ino))
+        if node.is_directory:
+            self._view.overlay.drop(ino)
+        else:
+            self._files.release(self._handles.pop(ino))
         return node
 
     async def rename_draft(self, old: Entry, new: Entry, flags: int) -> bool:
@@ -145,8 +157,8 @@ class TrashPlaces:
         drafts = self._trash.drafts
         if old == new or not (old in drafts or new in drafts):
             return False
-        if flags:
-            raise OSError(errno.EINVAL, "a note of the trash is renamed without flags")
+        if flags or self.is_placeholder(drafts.get(old, 0)):
+            raise OSError(errno.EINVAL, "a draft in the trash cannot be renamed so")
         self.discard_draft(new)
         if old not in drafts:
             return False
@@ -161,6 +173,8 @@ class TrashPlaces:
     async def _store(self, draft: Entry, beside: int, if_empty: bytes = b"") -> None:
         """Make a draft a file in the DataStore of the inode `beside`."""
         node = self._view.get(self._trash.drafts[draft])
+        if node.size_bytes > MOST_NOTE_BYTES:
+            raise OSError(errno.EFBIG, "a note of the trash has 64 KiB at most")
         content = bytes(await self._files.read(self._handles[node.ino], 0, MOST_NOTE_BYTES))
         folder = await self._real_folder(draft[0], beside)
         stored = await self._changes.make(folder, draft[1], NewInode(node.mode, node.uid, node.gid))

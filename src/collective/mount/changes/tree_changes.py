@@ -29,8 +29,8 @@ from collective.mount.changes.operations import (
     with_storable_times,
 )
 from collective.mount.changes.store_rules import StoreRules
-from collective.mount.changes.trash import is_trash
-from collective.mount.changes.trash_places import Contents, TrashPlaces
+from collective.mount.changes.trash import FILES, is_trash, trash_folder
+from collective.mount.changes.trash_places import COPY_REFUSED, Contents, TrashPlaces
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.pipeline import WriteBack
@@ -78,6 +78,7 @@ class TreeChanges:
         self._wall_ns = wall_ns
         self.revision = view.revision
         self._places = TrashPlaces(view, self, files, numbers, wall_ns)
+        self.is_placeholder = self._places.is_placeholder
 
     # ------------------------------------------------------------------ names
 
@@ -86,7 +87,9 @@ class TreeChanges:
         if len(new.symlink_target) > MAXIMUM_TARGET_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
         if is_trash(parent_ino):
-            if stat.S_ISREG(new.mode) and self._places.needs_draft(parent_ino, name):
+            is_file, part = stat.S_ISREG(new.mode), trash_folder(parent_ino).part
+            is_placeholder = exclusive and part == FILES and (is_file or stat.S_ISDIR(new.mode))
+            if is_placeholder or (is_file and self._places.needs_draft(parent_ino, name)):
                 return await self._places.make_draft((parent_ino, name), new)
             parent_ino = await self._places.for_new(parent_ino, name)
         parent = self._directory(parent_ino)
@@ -259,6 +262,8 @@ class TreeChanges:
     def writable(self, ino: int) -> Node:
         """The node, whose content may be changed. Raises: Refused, PermissionError, NotFound."""
         node = self._view.get(ino)
+        if not node.link_count and self.is_placeholder(ino):
+            raise OSError(errno.EPERM, COPY_REFUSED)
         store = self._view.writable_store(node)
         self._close_if_append_only(store, node)
         self._rules.check_content(store, node)
@@ -324,6 +329,8 @@ class TreeChanges:
         node = self._view.get(ino)
         if not stat.S_ISDIR(node.mode):
             raise OSError(errno.ENOTDIR, "not a directory")
+        if not node.link_count:  # a placeholder
+            raise OSError(errno.EPERM, COPY_REFUSED)
         return node
 
     def _find(self, parent_ino: int, name: bytes) -> Node | None:

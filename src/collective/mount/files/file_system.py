@@ -405,6 +405,8 @@ class FileSystem:
             return opened, self.getattr(node.ino)  # as it is after a truncation
         if name.endswith(DATABASE_LOGS):
             self._logs_made_here.add(node.ino)
+        if not node.link_count and self._changing().is_placeholder(node.ino):
+            flags = os.O_RDONLY
         self._added_name(parent_ino, name, node)
         return self._files.open(node, flags, by_root=not new.uid), node
 
