@@ -600,9 +600,27 @@ def test_saves_that_keep_a_backup_file_are_versions_of_the_file(alice: Catalog) 
     second = versions.list_versions(alice.writer, path)[2].seq
     commit_path(alice, operation_id(), control_pb2.RestoreVersion(path=path, seq=second), "")
     assert alice.reader.tree.resolve(path).size_bytes == 2
-    rule = release.Rule(release.ALL_OF_THEM, inodes=release.inodes_below(alice.writer, store, b"list"))
+    rule = release.Rule(
+        release.ALL_OF_THEM, inodes=release.inodes_below(alice.writer, store, b"list", with_backups=True)
+    )
     release.release_ended(alice.writer, store.feed_id, rule, 0)
     assert len(versions.list_versions(alice.writer, path)) == 1
+
+
+def test_a_backup_file_ranks_below_an_older_file_that_took_its_place(alice: Catalog) -> None:
+    """As after `mv --backup`. A removed folder of such a name is no backup."""
+    put(alice, b"/photos/new", b"22")
+    put(alice, b"/photos/list", b"1")
+    put(alice, b"/photos/2026~/other", b"other")
+    for source, destination in ((b"/photos/list", b"/photos/list~"), (b"/photos/new", b"/photos/list")):
+        commit_path(alice, operation_id(), control_pb2.MovePath(source=source, destination=destination), "")
+    other = alice.reader.tree.resolve(b"/photos/2026~")
+    for path in (b"/photos/list", b"/photos/list~", b"/photos/2026~"):
+        remove(alice, path)
+    assert [one.size_bytes for one in versions.list_versions(alice.writer, b"/photos/list")] == [2, 1]
+    below = partial(release.inodes_below, alice.writer, alice.reader.datastores()[0], b"2026")
+    assert below(with_backups=True) == below()
+    assert other.number not in below()
 
 
 def test_a_file_that_a_link_replaced_keeps_its_newest_versions(alice: Catalog) -> None:

@@ -401,7 +401,8 @@ def removed_backups(reader: Reader, store: DataStore, names: Sequence[bytes]) ->
         return set()
     query = f"SELECT inode {_GONE_FROM} AND name = ?"
     parents, name = inodes_at(reader, store, names[:-1]), names[-1] + b"~"
-    return {one for parent in parents for one in reader.database.column(query, store.store_number, parent, name)}
+    found = (one for parent in parents for one in reader.database.column(query, store.store_number, parent, name))
+    return {one for one in found if not had_children(reader, store, one)}
 
 
 def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[int]:

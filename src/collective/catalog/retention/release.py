@@ -187,15 +187,17 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, i
     return [(time, size) for time, size in zip([*times, None], [*sizes, kept_bytes], strict=True) if size]
 
 
-def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:
-    """Whatever stands or stood at a path of a DataStore (b"": its top) and below, with its removed backup files. Not
-    for event loops."""
+def inodes_below(writer: FeedWriter, store: DataStore, path: bytes, *, with_backups: bool = False) -> list[int]:
+    """Whatever stands or stood at a path of a DataStore (b"": its top) and below. `with_backups`: also the removed
+    backup files that count as its versions. Not for event loops."""
     names = [*filter(None, path.split(b"/"))]
-    return writer.database.column(
+    backups = removed_backups(writer.reader, store, names) if with_backups else ()
+    below = writer.database.column(
         f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT n FROM below",
         store.store_number,
-        json.dumps(sorted(inodes_at(writer.reader, store, names) | removed_backups(writer.reader, store, names))),
+        json.dumps(sorted(inodes_at(writer.reader, store, names))),
     )
+    return [*below, *backups]
 
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:

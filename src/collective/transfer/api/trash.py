@@ -77,7 +77,7 @@ class TrashService:
         earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
         writer, store_id, inodes = self.catalog.writer, store.feed_id, None
         if folder:
-            inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder)
+            inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder, with_backups=not removed_only)
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         given_up = release.GivenUp()
