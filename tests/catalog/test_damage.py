@@ -143,7 +143,7 @@ async def test_a_malformed_page_is_reported_and_logged_once(federation: TestFede
             await taker.take(alice.own_domain, store, alice.writer.entries_after(store, 0))
     assert bob.observer.event.call_count == 1
     assert is_reported(bob)
-    assert begin_recheck(bob.database.path)
+    begin_recheck(bob.database.path)
     assert "being checked" in recorded_damage(bob.database.path).message
     end_recheck(bob.database.path)
     assert not is_reported(bob)

@@ -29,7 +29,8 @@ def recorded_damage(path: Path) -> Misconfigured | None:
     """The first damage that any process has met since the coordinator started; until its check ends, earlier damage."""
     try:
         if (reason := _record_of(path).read_bytes()) == _CHECKING:
-            return Misconfigured(f"the database {path} may be broken: {reason.decode()}", "wait for the check").local()
+            hint = "if this lasts, `collective doctor` says why"
+            return Misconfigured(f"the database {path} may be broken: {reason.decode()}", hint).local()
         return _error(path, reason.decode(errors="replace") or "see the log")
     except PermissionError:  # root has written it
         return _error(path, "`collective doctor` says why")
@@ -37,15 +38,11 @@ def recorded_damage(path: Path) -> Misconfigured | None:
         return None
 
 
-def begin_recheck(path: Path) -> bool:
-    """Replace recorded damage by a record that the database is being checked, as far as the disk allows it. Returns
-    whether there was some."""
-    if recorded_damage(path) is None:
-        return False
+def begin_recheck(path: Path) -> None:
+    """Replace recorded damage, if there is some, by a record that the database is being checked."""
     with suppress(OSError):
         _record_of(path).unlink()  # it may be root's
         _record_of(path).write_bytes(_CHECKING)
-    return True
 
 
 def end_recheck(path: Path) -> None:

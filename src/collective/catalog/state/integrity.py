@@ -23,15 +23,13 @@ def check_before_snapshot(database: Database, connection: sqlite3.Connection, st
     """
     for table in NAME_TABLES:
         _check_table(database, connection, table)
-    _check_contents(database, connection, tree)
-    for (layout,) in connection.execute("SELECT layout FROM versions WHERE feed_id = ?", (store_id,)):
-        database.decode(feed_pb2.Layout, layout)
+    _check_contents(database, connection, store_id, tree)
 
 
 def check_database(reader: Reader, is_late: Callable[[], bool]) -> bool:
-    """Check heads, keys, the contents of own DataStores, and each table; False if `is_late` has ended that early.
+    """Check heads, keys, the contents and layouts of own DataStores, and each table.
 
-    Raises: Misconfigured, and as `Database.rows`.
+    Returns False if `is_late` has ended that early. Raises: Misconfigured, and as `Database.rows`.
     """
     database = reader.database
     for feed_id in reader.heads():
@@ -42,7 +40,7 @@ def check_database(reader: Reader, is_late: Callable[[], bool]) -> bool:
         connection.set_progress_handler(is_late, STEPS_PER_POLL)
         try:
             for store in reader.own_datastores():
-                _check_contents(database, connection, store.store_number)
+                _check_contents(database, connection, store.feed_id, store.store_number)
             # One table at a time: SQLite before 3.41 cannot be interrupted while it checks pages.
             for table in dict.fromkeys([*NAME_TABLES, *tables]):
                 if is_late():
@@ -63,7 +61,9 @@ def _check_table(database: Database, connection: sqlite3.Connection, table: str)
         raise database.damaged(f"table {table} fails SQLite's integrity check")
 
 
-def _check_contents(database: Database, connection: sqlite3.Connection, tree: int) -> None:
+def _check_contents(database: Database, connection: sqlite3.Connection, store_id: bytes, tree: int) -> None:
+    for (layout,) in connection.execute("SELECT layout FROM versions WHERE feed_id = ?", (store_id,)):
+        database.decode(feed_pb2.Layout, layout)
     for (content,) in connection.execute("SELECT content FROM inodes WHERE store = ? AND content NOT NULL", (tree,)):
         if is_damaged(database.decode(feed_pb2.Content, content)):
             raise database.damaged(DAMAGED_FILE)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from collective.catalog import Catalog
-from collective.catalog.database.damage import begin_recheck, end_recheck
+from collective.catalog.database.damage import begin_recheck, end_recheck, recorded_damage
 from collective.catalog.state.integrity import check_database
 from collective.core.clock import Clock
 from collective.core.disk_threads import ElasticPool
@@ -60,6 +60,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
         adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
+        begin_recheck(home.database)
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
@@ -201,7 +202,7 @@ async def _recheck_database(home: Home, observer: Observer) -> None:
     try:
         with guarded(observer, "database check"):
             await asyncio.to_thread(check)
-        end_recheck(home.database)
+            end_recheck(home.database)
     finally:
         is_stopping.set()
 
@@ -211,7 +212,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
     look = partial(parts.status.look, fresh=False)
     health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
-    if begin_recheck(context.home.database):
+    if recorded_damage(context.home.database) is not None:
         yield _recheck_database(context.home, context.observer)
     yield parts.watch.run()
     yield health.run()
