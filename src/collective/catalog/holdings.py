@@ -561,6 +561,12 @@ def is_wanted_at(writer: FeedWriter, version: tuple[bytes, bytes], domain: str) 
     return writer.database.has(query, *version, domain)
 
 
+def is_held_at(writer: FeedWriter, version: tuple[bytes, bytes], domain: str) -> bool:
+    """As `is_wanted_at`, and the member states that it holds the version."""
+    query = "SELECT 1 FROM copies WHERE feed_id = ? AND version_id = ? AND domain = ? AND NOT released AND held"
+    return writer.database.has(query, *version, domain)
+
+
 def is_missing_here(writer: FeedWriter, version: tuple[bytes, bytes]) -> bool:
     """Whether this home is to hold a version (store, version), and does not."""
     query = "SELECT 1 FROM copies WHERE feed_id = ? AND version_id = ? AND domain = ? AND NOT released AND NOT held"

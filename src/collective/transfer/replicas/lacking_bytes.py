@@ -35,7 +35,7 @@ class LackingBytes:
             self._in_full.remove((member, version_id))  # once only: the member may have space for just the changes
             return sum(size for _, size in chunks)
         similar = {self._delivered.get((member, id_)) for id_ in _sketch(chunks)} - {version_id}
-        held = [id_ for id_ in similar if id_ and holdings.is_wanted_at(self._writer, (store_id, id_), member)]
+        held = [id_ for id_ in similar if id_ and holdings.is_held_at(self._writer, (store_id, id_), member)]
         held += filter(None, [holdings.earlier_held(self._writer, store_id, version_id, member)])
         earlier = {name for layout, _ in reader.committed_layouts(store_id, held).values() for name in layout.pages}
         replaced = reader.pages([*earlier - pages.keys()])
