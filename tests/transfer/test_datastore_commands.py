@@ -128,6 +128,23 @@ async def test_who_revokes_a_pattern_is_told_who_keeps_the_right(members: World,
     assert kept == ["bob@media.collective keeps a right by another grant: bob@media.collective may READ in /media"]
 
 
+async def test_notes_name_no_folder_to_a_member_who_passes_rights_on(members: World) -> None:
+    await create(members, "alice", b"/media")
+    alice, carol = members.members["alice"].catalog, "carol@media.collective"
+    put(alice, b"/media/secret/file")
+    await grant(members, b"/media", feed_pb2.WRITE, feed_pb2.SHARE)
+    datastores.grant(alice.writer, b"/media/secret", [feed_pb2.WRITE], carol)
+    address = FederatedAddress("coord", "bob.media.collective")
+    identity = Mock(address=address, member_domain=address.domain)
+    bob, grants = Mock(peer=identity, identity=identity), grants_of(service(members, "alice"))
+    shared = control_pb2.GrantRightsRequest(path=b"/media", rights=[feed_pb2.WRITE], subject=carol)
+    shared.valid_until_milliseconds = int(alice.clock.wall() + 100) * 1000
+    assert "secret" not in str(await grants.share(bob, shared))
+    assert "secret" not in str(
+        await grants.unshare(bob, control_pb2.RevokeRightsRequest(path=b"/media", subject=carol))
+    )
+
+
 async def test_a_writer_without_delete_is_told_what_it_may_remove(members: World) -> None:
     await create(members, "alice", b"/media")
     grants = grants_of(service(members, "alice"))

@@ -78,6 +78,12 @@ class Catalog:
         finally:
             self.notifier.notify()
 
+    async def held_back(self) -> list[str]:
+        """A note for whoever has changed rights, if this home's changes cannot be sent."""
+        await self.write(self.writer.keep_heads)
+        note = f"other homes go by the old rights while the disk of {self.own_domain} is full or fails"
+        return [note] if self.writer.head_failure is not None else []
+
     def close(self) -> None:
         """Close the database; later queries fail."""
         self.database.close()

@@ -119,6 +119,8 @@ class Revocation:
         self, reader: Reader, withdrawn: Grants, left: Grants, lapsed: Grants, now: float
     ) -> Iterator[str]:
         """Grants that stay below the path, grants that end with these, and invites that would give the rights anew."""
+        if self.giver:  # the names of folders are for the DataStore's readers
+            left, lapsed = ([one for one in grants if not one.sealed_sub_path] for grants in (left, lapsed))
         below = [one for one in left if one not in lapsed and _shown_path(reader, one).startswith(self.path + b"/")]
         for grant in withdrawn:
             taken = _with_rights(grant, grant.id, self.rights or grant.rights)

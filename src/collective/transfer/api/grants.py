@@ -143,9 +143,7 @@ class GrantService:
             return control_pb2.RevokeRightsReply(withdrawn=taken, notes=notes)
 
         reply = await self.catalog.change(take_back)
-        await self.catalog.write(self.catalog.writer.keep_heads)
-        if self.catalog.writer.head_failure is not None:
-            reply.notes.append("other homes go by the old rights while the owner's disk is full or fails: see `status`")
+        reply.notes.extend(await self.catalog.held_back())
         return reply
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
@@ -167,7 +165,7 @@ class GrantService:
             return made
 
         granted = await self.catalog.change(grant)
-        notes += await asyncio.to_thread(self._outlasting, granted)
+        notes += await self.catalog.held_back() + await asyncio.to_thread(self._outlasting, granted)
         if feed_pb2.READ in request.rights:
             notes.append("who may read also receives what was here before: earlier versions, and files since removed")
         if "*" in request.subject:
@@ -191,6 +189,8 @@ class GrantService:
         """Notes on other grants that give the same rights after this one has ended."""
         reader, then = self.catalog.reader, given.valid_until_milliseconds / 1000 + 1
         others = reader.grants_of(reader.own_domain) if given.valid_until_milliseconds else []
+        if parse_address(given.granted_by).domain != reader.own_domain:  # the names of folders are for readers
+            others = [one for one in others if not one.sealed_sub_path]
         return [f"another grant lasts longer: {line}" for line in overlapping(reader, given, others, then)]
 
     def _has(self, given: feed_pb2.Grant, right: int) -> bool:
