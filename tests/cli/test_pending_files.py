@@ -346,3 +346,16 @@ def test_status_says_where_the_copies_leave_out_pending_changes() -> None:
 def test_revoking_a_node_points_to_pending_for_unnamed_files(capsys: pytest.CaptureFixture[str], lost: int) -> None:
     enroll._print_consequences("node-01", control_pb2.RevokeMachineReply(contents_lost=lost, lost_paths=[b"/a/b"]))
     assert ("collective pending" in capsys.readouterr().out) == (lost > 1)
+
+
+@pytest.mark.parametrize("agrees", [False, True])
+def test_discarding_all_asks_a_person_first(monkeypatch: pytest.MonkeyPatch, agrees: bool) -> None:
+    refused = control_pb2.PendingChange(number=1, change="write", state="refused")
+    monkeypatch.setattr(versions, "current_folder", Mock(return_value=Mock(mounts=Path("/nonexistent"))))
+    monkeypatch.setattr(versions, "sys", Mock())  # stdin is a terminal
+    monkeypatch.setattr(versions, "confirmed", Mock(return_value=agrees))
+    monkeypatch.setattr(versions, "_pending_changes", Mock(side_effect=[[refused], [refused], []]))
+    monkeypatch.setattr(versions, "_discard", discard := Mock(return_value=1))
+    result = CliRunner().invoke(versions.pending, ["--discard", "--all"])
+    assert "may be the only copy" in result.output
+    assert (result.exit_code == 0, discard.called) == (agrees, agrees)

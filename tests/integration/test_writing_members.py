@@ -285,6 +285,28 @@ def test_of_a_folder_only_the_files_beyond_the_quota_fail(pair: tuple[Home, Home
 
 
 @pytest.mark.long
+def test_a_mount_counts_what_waits_for_the_owner_against_the_quota(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    """Else `mv` would remove originals whose copies the owner refuses later. A queued removal makes room."""
+    alice, bob = pair
+    alice.ok("datastore", "set", "/media", "--quota", "250kB")
+    wait_for(lambda: "250 kB" in bob.ok("datastore", "show", "/media").out, "bob to know the quota")
+    (tmp_path / "library").mkdir()
+    bob.ok("mount", tmp_path / "library")
+    alice.stop()
+    media = tmp_path / "library" / "media"
+    for name in ("one", "two"):
+        (media / name).write_bytes(os.urandom(100_000))
+    wait_for(lambda: [row["change"] for row in pending(bob)].count("write") == 2, "both contents to be queued")
+    with pytest.raises(OSError, match="quota"):
+        (media / "three").write_bytes(os.urandom(100_000))
+    (media / "one").unlink()
+    (media / "three").write_bytes(os.urandom(100_000))
+    alice.start()
+    wait_for(lambda: alice.run("get", "/media/three", tmp_path / "three").code == 0 and not pending(bob), "the queue")
+    assert names(alice, "/media") == ["three", "two"]
+
+
+@pytest.mark.long
 def test_a_move_keeps_what_the_owner_refuses(pair: tuple[Home, Home], tmp_path: Path) -> None:
     (file := tmp_path / "letter").write_text("a letter")
     put = put_until_the_owner_is_back(pair, file, "/media", ("revoke", "/media", "write", BOB), "--move")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -21,10 +22,10 @@ from collective.cli.arguments import (
 )
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
-from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.restore_at import restore_at
 from collective.cli.times import at_option, shown_moment
-from collective.core.errors import NotFound, Unreachable
+from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
@@ -139,7 +140,8 @@ def _restore_version(home: HomeFolder, address: str, seq: int, destination: str)
     is_flag=False,
     flag_value="",
     metavar="N…",
-    help="Forget the refused or unsent changes with these numbers, or with --all every refused one.",
+    help="Forget the refused or unsent changes with these numbers, or with --all every refused one."
+    " Their files are deleted for good.",
 )
 @click.option("--all", "every", is_flag=True, help="With --discard: all refused changes.")
 @click.argument("more", nargs=-1, metavar="")
@@ -191,6 +193,8 @@ def pending(
             " `collective pending --save FOLDER` copies them"
         )
     if discarded and not dry_run:
+        if every and sys.stdin.isatty():
+            _confirm_discard(home)
         count = _discard(home, numbers)
         _check_discarded(count, numbers, "were")
         while every and (refused := _refused(_pending_changes(home))):  # the list is cut where it is long
@@ -249,6 +253,14 @@ def _discard(home: HomeFolder, numbers: list[int]) -> int:
         request = control_pb2.DiscardPendingRequest(numbers=numbers)
         count += call(home, request, control_pb2.DiscardPendingReply).discarded
     return count
+
+
+def _confirm_discard(home: HomeFolder) -> None:
+    """Raises: Refused, unless the person agrees to lose the refused files, or there are none."""
+    if any(one.state == "refused" and one.change in ("create", "write") for one in _pending_changes(home)):
+        note("a refused file may be the only copy, as after `mv`, and does not go to the trash")
+        if not confirmed("Delete the refused files for good?"):
+            raise Refused("nothing was discarded", "to copy them first: collective pending --save FOLDER")
 
 
 def _only(journal: UnsentJournal, numbers: Sequence[int]) -> UnsentJournal:

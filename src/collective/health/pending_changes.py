@@ -94,7 +94,7 @@ class ChangesReport:
                     f"{row['owner']} refused {format_count(row['changes'], 'change')}"
                     f"{', the last' if row['changes'] > 1 else ''}: {row['reason']}",
                     "collective pending lists them; --retry sends them again, --save FOLDER copies their files,"
-                    " --discard --all forgets them",
+                    " --discard --all deletes them for good",
                     "changes-refused",
                     row["owner"],
                 )

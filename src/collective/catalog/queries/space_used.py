@@ -17,8 +17,10 @@ from collective.catalog.database.connection import Database
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.queries.earlier_contents import earlier_contents, member_of, small_earlier_bytes
 from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.address import member_identity
 from collective.core.sizes import format_size
+from collective.wire import submit_pb2
 
 FEW_ENTRIES = 16  # after which earlier contents are counted anew …
 CONTENTS_PER_ENTRY = 100  # … or after one for so many of them: counting 100 takes a millisecond
@@ -149,6 +151,33 @@ def count_for(reader: Reader, store: DataStore, member: str) -> tuple[dict[str, 
     most = reader.database.value("SELECT total(size_bytes) FROM history WHERE store = ?", store.store_number)
     may_matter = quota_left(store, used, member, {member: int(most)}) != quota_left(store, used, member, {})
     return used, HistoryUsage().of(reader, store) if may_matter else {}
+
+
+def count_queued(reader: Reader, store: DataStore) -> tuple[Counter[str], Counter[str]]:
+    """What this home's write queue will add to `used` and to `earlier`, by member. An estimate: it leaves out extended
+    attributes and overwritten contents, and takes a file that is new and loses a name for removed."""
+    sizes: dict[int, int] = {}  # by inode
+    removed: set[int] = set()
+    query = "SELECT operation FROM staged WHERE feed_id = ? AND state <> 'refused' ORDER BY number"
+    with reader.database.each(query, store.feed_id) as rows:
+        for (raw,) in rows:
+            change = reader.database.decode(submit_pb2.StagedOperation, raw).operation
+            if (written := change.create if change.HasField("create") else change.set_content).inode:
+                sizes[written.inode] = written.content.size_bytes
+            elif not change.rename.flags & RENAME_EXCHANGE:
+                removed.add(change.unlink.inode or change.rename.replaced_inode)
+    query = "SELECT number, size_bytes, creator, link_count FROM inodes WHERE store = ? AND number IN ({})"
+    inodes = [*sizes.keys() | removed]
+    committed = {row[0]: row[1:] for row in reader.database.rows_in(query, store.store_number, ids=inodes)}
+    used, earlier = Counter[str](), Counter[str]()
+    for inode in inodes:
+        before, creator, link_count = committed.get(inode, (0, reader.own_domain, 1))
+        size_bytes = sizes.get(inode, before)
+        if inode in removed and link_count == 1:
+            earlier[creator] += size_bytes
+            size_bytes = 0
+        used[reader.own_domain if size_bytes > before else creator] += size_bytes - before
+    return used, earlier
 
 
 def quota_left(store: DataStore, used: dict[str, int], member: str, earlier: dict[str, int]) -> QuotaLeft | None:

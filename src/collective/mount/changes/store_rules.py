@@ -9,15 +9,15 @@ import asyncio
 import errno
 import math
 import stat
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from collective.catalog import Reader
 from collective.catalog.commit.outbox import REFUSED
 from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.space_used import QuotaLeft, count_for, counted_state, quota_left
+from collective.catalog.queries.space_used import QuotaLeft, count_for, count_queued, counted_state, quota_left
 from collective.catalog.state.kept_files import (
     KeptFiles,
     has_housekeeping_name,
@@ -185,7 +185,10 @@ class StoreRules:
 
     def _left(self, store: DataStore) -> QuotaLeft:
         quota = self._quotas[store.feed_id]
-        left = quota_left(store, quota.used, self._own_domain, quota.earlier)
+        used, earlier = Counter(quota.used), Counter(quota.earlier)
+        used.update(quota.queued[0])
+        earlier.update(quota.queued[1])
+        left = quota_left(store, used, self._own_domain, earlier)
         assert left is not None, "it has a quota"
         return left._replace(left_bytes=left.left_bytes - quota.written_bytes)
 
@@ -198,9 +201,12 @@ class StoreRules:
                 return
             # first, or a file that is committed during the count would be in neither figure
             written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
-            if (state := (counted_state(self._reader, store), store.limits)) != quota.state:
+            state = counted_state(self._reader, store), store.limits
+            if (queue_state := (state, self._reader.database.meta("staged"))) != quota.queue_state:
+                quota.queued = await asyncio.to_thread(count_queued, self._reader, store)
+            if state != quota.state:
                 quota.used, quota.earlier = await asyncio.to_thread(count_for, self._reader, store, self._own_domain)
-            quota.state, quota.written_bytes = state, written_bytes
+            quota.state, quota.queue_state, quota.written_bytes = state, queue_state, written_bytes
             quota.valid_until = began + max(COUNTED_SECONDS, (self._clock.monotonic() - began) / COUNT_SHARE)
 
 
@@ -212,6 +218,8 @@ class _Quota:
     used: dict[str, int] = field(default_factory=dict)
     earlier: dict[str, int] = field(default_factory=dict)
     state: object = None  # what those depend on
+    queued: tuple[Mapping[str, int], Mapping[str, int]] = ({}, {})  # what the home's write queue adds to the two
+    queue_state: object = None
     written_bytes: int = 0
     valid_until: float = -math.inf  # monotonic seconds
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
