@@ -8,18 +8,17 @@ Only what cannot have come from another member in that form counts as damage.
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from collective.core.errors import Misconfigured
 
 DAMAGED_FILE = "a small file differs from its checksum"
-_CHECKING = b"it was found damaged before the coordinator started, and is being checked again"
 
 
 def record_damage(path: Path, reason: str) -> Misconfigured:
     """Record damage of the database at `path`, unless some is recorded or the disk refuses; the error to raise."""
-    end_recheck(path)
     with suppress(OSError), _record_of(path).open("xb") as file:
         file.write(reason.encode())
     return _error(path, reason)
@@ -28,32 +27,35 @@ def record_damage(path: Path, reason: str) -> Misconfigured:
 def recorded_damage(path: Path) -> Misconfigured | None:
     """The first damage that any process has met since the coordinator started; until its check ends, earlier damage."""
     try:
-        if (reason := _record_of(path).read_bytes()) == _CHECKING:
-            hint = "if this lasts, `collective doctor` says why"
-            return Misconfigured(f"the database {path} may be broken: {reason.decode()}", hint).local()
-        return _error(path, reason.decode(errors="replace") or "see the log")
+        return _error(path, _record_of(path).read_bytes().decode(errors="replace") or "see the log")
     except PermissionError:  # root has written it
         return _error(path, "`collective doctor` says why")
     except OSError:
-        return None
+        if not needs_recheck(path):
+            return None
+    what = f"the database {path} was found damaged before the coordinator started, and is being checked again"
+    return Misconfigured(what, "if this lasts, `collective doctor` says why").local()
 
 
 def begin_recheck(path: Path) -> None:
-    """Replace recorded damage, if there is some, by a record that the database is being checked."""
+    """Turn recorded damage, if there is some, into a record that the database is being checked. That needs no space."""
     with suppress(OSError):
-        _record_of(path).unlink()  # it may be root's
-        _record_of(path).write_bytes(_CHECKING)
+        _record_of(path).replace(_record_of(path, "checking"))
+
+
+def needs_recheck(path: Path) -> bool:
+    """Whether the record of `begin_recheck` is there, and no damage was met since."""
+    return os.path.exists(_record_of(path, "checking")) and not os.path.exists(_record_of(path))
 
 
 def end_recheck(path: Path) -> None:
     """Delete the record of `begin_recheck`; one of damage that was met since stays."""
     with suppress(OSError):
-        if _record_of(path).read_bytes() == _CHECKING:
-            _record_of(path).unlink()
+        _record_of(path, "checking").unlink()
 
 
-def _record_of(path: Path) -> Path:
-    return path.with_name(f"{path.name}.damaged")
+def _record_of(path: Path, state: str = "damaged") -> Path:
+    return path.with_name(f"{path.name}.{state}")
 
 
 def _error(path: Path, reason: str) -> Misconfigured:

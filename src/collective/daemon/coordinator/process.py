@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from collective.catalog import Catalog
-from collective.catalog.database.damage import begin_recheck, end_recheck, recorded_damage
+from collective.catalog.database.damage import begin_recheck, end_recheck, needs_recheck
 from collective.catalog.state.integrity import check_database
 from collective.core.clock import Clock
 from collective.core.disk_threads import ElasticPool
@@ -46,6 +46,7 @@ from collective.wire import feed_pb2, lane_pb2
 NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
 HOME_CHECK_SECONDS = 4.0
+RECHECK_SECONDS = 60.0  # after a check of the database that could not be completed
 LAST_PAGES_SECONDS = 10.0  # for an object store at the stop
 
 Job = Coroutine[object, object, None]  # runs for as long as the coordinator
@@ -200,9 +201,11 @@ async def _recheck_database(home: Home, observer: Observer) -> None:
             check_database(reader, is_stopping.is_set)
 
     try:
-        with guarded(observer, "database check"):
-            await asyncio.to_thread(check)
-            end_recheck(home.database)
+        while needs_recheck(home.database):
+            with guarded(observer, "database check"):
+                await asyncio.to_thread(check)
+                end_recheck(home.database)
+            await asyncio.sleep(RECHECK_SECONDS)
     finally:
         is_stopping.set()
 
@@ -212,8 +215,7 @@ def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
     look = partial(parts.status.look, fresh=False)
     health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
-    if recorded_damage(context.home.database) is not None:
-        yield _recheck_database(context.home, context.observer)
+    yield _recheck_database(context.home, context.observer)
     yield parts.watch.run()
     yield health.run()
     yield at_changes(catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0)
