@@ -607,6 +607,17 @@ def test_saves_that_keep_a_backup_file_are_versions_of_the_file(alice: Catalog) 
     assert len(versions.list_versions(alice.writer, path)) == 1
 
 
+def test_a_backup_file_ranks_above_the_file_that_it_replaced_by_a_rename(alice: Catalog) -> None:
+    path = b"/photos/list"
+    put(alice, path, b"1")
+    put(alice, b"/photos/new", b"22")
+    for source, destination in ((b"/photos/new", path), (path, path + b"~")):
+        commit_path(alice, operation_id(), control_pb2.MovePath(source=source, destination=destination), "")
+    put(alice, path, b"333")
+    remove(alice, path + b"~")
+    assert [one.size_bytes for one in versions.list_versions(alice.writer, path)] == [3, 2, 1]
+
+
 def test_a_backup_file_ranks_below_an_older_file_that_took_its_place(alice: Catalog) -> None:
     """As after `mv --backup`. A removed folder of such a name is no backup."""
     put(alice, b"/photos/new", b"22")

@@ -43,12 +43,15 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     inodes = _inodes_at(writer, store, names, node)
     rows = writer.database.rows_in(query, store.store_number, ids=inodes)
     backups = removed_backups(writer.reader, store, names)
-    before_ends = (row[0] - 0.5 for row in rows if row[-1] not in backups)
-    bounds = sorted([*(one.seq for one in found), *(row[1] for row in rows), *before_ends, math.inf])
+    starts = sorted([*(one.seq for one in found), *(row[1] for row in rows), math.inf])
+    before_ends = sorted([*(row[0] - 0.5 for row in rows if row[-1] not in backups), math.inf])
 
     def end(row: tuple[Any, ...]) -> float:
-        """A backup file left the path before the next content came or went, perhaps long before its removal."""
-        return min(row[0], bounds[bisect_right(bounds, row[1])]) if row[-1] in backups else row[0]
+        """A backup file left the path when the next content came, or else before an older one went that took its
+        place: perhaps long before its removal."""
+        ended, began = row[:2]
+        bounds = (times[bisect_right(times, began)] for times in (starts, before_ends) if row[-1] in backups)
+        return float(next((bound for bound in bounds if bound <= ended), ended))
 
     rows.sort(key=end, reverse=True)  # a file that was renamed to the path may be older than the one that it replaced
     found += [
