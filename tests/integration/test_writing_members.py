@@ -297,6 +297,9 @@ def test_a_mount_counts_what_waits_for_the_owner_against_the_quota(pair: tuple[H
     for name in ("one", "two"):
         (media / name).write_bytes(os.urandom(100_000))
     wait_for(lambda: [row["change"] for row in pending(bob)].count("write") == 2, "both contents to be queued")
+    os.link(media / "two", media / "second name")
+    (media / "second name").unlink()
+    wait_for(lambda: "second name" in str([row["path"] for row in pending(bob)][-1:]), "the removal to be queued")
     with pytest.raises(OSError, match="quota"):
         (media / "three").write_bytes(os.urandom(100_000))
     (media / "one").unlink()

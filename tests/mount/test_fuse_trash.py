@@ -76,7 +76,7 @@ async def test_a_note_lies_in_the_datastore_of_its_file_alone(need_fuse: None, t
     """It names the file's path. The orders are those of trash-cli and KDE, GLib, Qt 5, and older GLib."""
     library, text = tmp_path / "mount", "[Trash Info]\nPath=backups/a%20b/secret\nDeletionDate="
     trash = library / ".Trash-0"
-    note, temporary = trash / "info" / "secret.trashinfo", trash / "info" / "secret.trashinfo.X1"
+    note, temporary = trash / "info" / "secret.trashinfo", trash / "info" / "secret.trashinfo.X1Y2Z3"
 
     def by_rename() -> None:
         temporary.write_text(text)
@@ -116,8 +116,8 @@ async def test_emptying_the_trash_as_gnome_and_kde_do(need_fuse: None, tmp_path:
             (library / store / "old").write_text(store)
             (trash / "info" / f"{store}.trashinfo").write_text("[Trash Info]")
             os.rename(library / store / "old", trash / "files" / store)
-            (trash / "directorysizes.aB3").write_text(f"4096 1 {store}")
-            os.rename(trash / "directorysizes.aB3", trash / "directorysizes")
+            (trash / "directorysizes.aBcDeF").write_text(f"4096 1 {store}")
+            os.rename(trash / "directorysizes.aBcDeF", trash / "directorysizes")
             assert (trash / "directorysizes").read_text() == f"4096 1 {store}"
             os.rename(trash / "files" / store, trash / "expunged" / store)
             os.unlink(trash / "info" / f"{store}.trashinfo")

@@ -155,26 +155,32 @@ def count_for(reader: Reader, store: DataStore, member: str) -> tuple[dict[str, 
 
 def count_queued(reader: Reader, store: DataStore) -> tuple[Counter[str], Counter[str]]:
     """What this home's write queue will add to `used` and to `earlier`, by member. An estimate: it leaves out extended
-    attributes and overwritten contents, and takes a file that is new and loses a name for removed."""
+    attributes, and contents that are overwritten or replaced, since those may share chunks with the next."""
     sizes: dict[int, int] = {}  # by inode
-    removed: set[int] = set()
-    query = "SELECT operation FROM staged WHERE feed_id = ? AND state <> 'refused' ORDER BY number"
+    links, unlinked = Counter[int](), set[int]()  # names given less names taken; inodes that lose one by unlink
+    query = (
+        "SELECT operation FROM staged s WHERE feed_id = ? AND state <> 'refused' AND NOT EXISTS"
+        " (SELECT 1 FROM operations o WHERE o.writer = s.writer AND o.random = s.random) ORDER BY number"
+    )
     with reader.database.each(query, store.feed_id) as rows:
         for (raw,) in rows:
             change = reader.database.decode(submit_pb2.StagedOperation, raw).operation
             if (written := change.create if change.HasField("create") else change.set_content).inode:
                 sizes[written.inode] = written.content.size_bytes
+            elif change.HasField("link"):
+                links[change.link.inode] += 1
             elif not change.rename.flags & RENAME_EXCHANGE:
-                removed.add(change.unlink.inode or change.rename.replaced_inode)
+                links[change.unlink.inode or change.rename.replaced_inode] -= 1
+                unlinked.add(change.unlink.inode)
     query = "SELECT number, size_bytes, creator, link_count FROM inodes WHERE store = ? AND number IN ({})"
-    inodes = [*sizes.keys() | removed]
+    inodes = [*sizes.keys() | links.keys()]
     committed = {row[0]: row[1:] for row in reader.database.rows_in(query, store.store_number, ids=inodes)}
     used, earlier = Counter[str](), Counter[str]()
     for inode in inodes:
         before, creator, link_count = committed.get(inode, (0, reader.own_domain, 1))
         size_bytes = sizes.get(inode, before)
-        if inode in removed and link_count == 1:
-            earlier[creator] += size_bytes
+        if link_count + links[inode] <= 0:
+            earlier[creator] += size_bytes if inode in unlinked else 0
             size_bytes = 0
         used[reader.own_domain if size_bytes > before else creator] += size_bytes - before
     return used, earlier

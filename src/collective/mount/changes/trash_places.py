@@ -10,6 +10,7 @@ file or folder, a placeholder, and renames over it: that is a draft too. Drafts 
 from __future__ import annotations
 
 import errno
+import re
 import stat
 import time
 from collections.abc import Callable
@@ -28,7 +29,8 @@ from collective.mount.changes.view import TreeView
 
 Entry = tuple[int, bytes]
 NOTE_SUFFIX = b".trashinfo"
-SIZES_CACHE = b"directorysizes"
+TEMPORARY = rb"(\.[A-Za-z0-9]{6})?"  # the ending under which GLib and Qt write a file that replaces another
+DRAFT_NAMES = {TOP: re.compile(b"directorysizes" + TEMPORARY), INFO: re.compile(rb"(?s).*\.trashinfo" + TEMPORARY)}
 COPY_REFUSED = "a file gets into the trash by a rename, which keeps it in its DataStore"
 MOST_DRAFTS = 256  # a program has one or two at a time; the others are of programs that died
 MOST_NOTE_BYTES = 1 << 16  # the longest path, escaped, has 12 KiB
@@ -113,9 +115,8 @@ class TrashPlaces:
         """Whether a file of this name could tell about a DataStore that is not known."""
         if not is_trash(parent_ino):
             return False
-        if (part := trash_folder(parent_ino).part) == TOP:
-            return name.startswith(SIZES_CACHE)
-        return part == INFO and NOTE_SUFFIX in name and not self._folder_of_note(parent_ino, name)
+        names = DRAFT_NAMES.get(trash_folder(parent_ino).part)
+        return bool(names and names.fullmatch(name)) and not self._folder_of_note(parent_ino, name)
 
     def is_placeholder(self, ino: int) -> bool:
         """Whether an inode is a draft in `files`. Nothing may be written into it: that would be lost."""
