@@ -310,6 +310,26 @@ def test_a_mount_counts_what_waits_for_the_owner_against_the_quota(pair: tuple[H
 
 
 @pytest.mark.long
+def test_what_the_owner_will_refuse_is_refused_while_she_is_away(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    """A removal without DELETE, and a link to a file outside of the folder that may be written."""
+    alice, bob = pair
+    (file := tmp_path / "file").write_text("hers")
+    alice.ok("put", file, "/media/inbox/hers")
+    alice.ok("put", file, "/media/outside")
+    alice.ok("datastore", "grant", "/media/inbox", "write", BOB)
+    alice.ok("datastore", "revoke", "/media", "write", BOB)
+    wait_for(lambda: bob.ok("datastore", "why", "/media", "write", BOB).out.startswith("no"), "the revocation")
+    same_names(alice, bob, "/media")
+    (tmp_path / "library").mkdir()
+    bob.ok("mount", tmp_path / "library")
+    alice.stop()
+    assert "DELETE" in bob.run("rm", "/media/inbox/hers").err
+    with pytest.raises(PermissionError):
+        os.link(tmp_path / "library/media/outside", tmp_path / "library/media/inbox/linked")
+    assert not pending(bob)
+
+
+@pytest.mark.long
 def test_a_move_keeps_what_the_owner_refuses(pair: tuple[Home, Home], tmp_path: Path) -> None:
     (file := tmp_path / "letter").write_text("a letter")
     put = put_until_the_owner_is_back(pair, file, "/media", ("revoke", "/media", "write", BOB), "--move")

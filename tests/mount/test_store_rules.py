@@ -102,6 +102,16 @@ async def test_an_open_file_keeps_a_name_that_no_complete_one_may_get(mount: Mou
 
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_a_quota_counts_extended_attributes(mount: Mount) -> None:
+    ino = await write(mount, b"one", b"x" * 70_000)
+    await mount.files.setxattr(ino, b"user.small", b"x" * 20_000)
+    await mount.settled()
+    with pytest.raises(OSError, match="the quota of /media is 100 kB"):
+        await mount.files.setxattr(ino, b"user.large", b"x" * 20_000)
+    await mount.files.setxattr(ino, b"user.small", b"y" * 20_000)
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_quota_ends_a_write_and_a_removal_makes_room(mount: Mount) -> None:
     assert (await mount.writing.space()).total_bytes == 100_000
     await write(mount, b"one", bytes(70_000))

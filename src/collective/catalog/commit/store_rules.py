@@ -35,7 +35,7 @@ Refusal = tuple[str, int]
 def check_removals(
     writer: FeedWriter, store: DataStore, removals: Iterable[feed_pb2.TreeOperation], now: float
 ) -> Iterator[None]:
-    """For a dry run: judge this home's unlinks by rights and append-only, one at each step. Raises: Refused."""
+    """Judge this home's unlinks by rights and append-only without applying them, one at each step. Raises: Refused."""
     view = CommitView(writer.reader, store)
     rights = WritersRights(writer, view, writer.own_domain, now)
     append_only = AppendOnly(writer, view, writer.own_domain, now) if store.limits.append_only else None

@@ -136,6 +136,7 @@ class TreeChanges:
                 raise OSError(errno.EXDEV, "a link stays within its DataStore")
             if not node.link_count:
                 raise OSError(errno.ENOENT, "the file was removed")
+            self._view.writable_store(node)  # a new name would let its holder change the file
             if self._find(parent_ino, name) is not None:
                 raise OSError(errno.EEXIST, "the name is taken")
             self._rules.check_entry(store, node, None, (parent_ino, name))
@@ -312,6 +313,10 @@ class TreeChanges:
             check()
             self._view.amend_xattr(node, name, value, self._wall_ns())
             return
+        if value is not None:
+            before = self._view.xattrs(ino).get(name)
+            if (more_bytes := len(value) - (-len(name) if before is None else len(before))) > 0:
+                await self._rules.check_quota(store, more_bytes, self._write_back.drop_removed)
 
         def plan() -> Planned:
             check()

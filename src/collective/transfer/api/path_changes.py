@@ -151,7 +151,10 @@ class PathChangeService:
             )
         await self.numbers.fill(store)
         if request.HasField("check_removal") or request.restore_at.dry_run:
-            return _planned_reply(request, await self._plan(request, actor))
+            plan = await self._plan(request, actor)
+            if request.HasField("check_removal"):
+                await self._check_removals(plan)
+            return _planned_reply(request, plan)
         behind = "" if store.owner == self.own_address.domain else BEHIND
         for attempt in range(TRIES):
             try:
@@ -183,14 +186,17 @@ class PathChangeService:
             store, rest = self._place(request)
             if store.readable:
                 plans.append((yield from planners.planning(self.catalog.writer, request.id, asked, actor)))
-                if request.HasField("check_removal"):
-                    removals = (change.operation for change in plans[0].changes)
-                    yield from check_removals(self.catalog.writer, store, removals, self.catalog.clock.wall())
             else:
                 plans.append(self._drop_in(request, store, rest, actor))
 
         await in_slices(self.catalog.write, plan())
         return plans[0]
+
+    async def _check_removals(self, plan: Plan) -> None:
+        """Raises: Refused, if the owner would refuse one as far as this home knows."""
+        removals = (change.operation for change in plan.changes)
+        steps = check_removals(self.catalog.writer, plan.store, removals, self.catalog.clock.wall())
+        await in_slices(self.catalog.write, steps)
 
     def _drop_in(self, request: control_pb2.CommitRequest, store: DataStore, name: bytes, actor: str) -> Plan:
         """WRITE without READ makes a DataStore a drop box: put a new small file at its top, whatever is there. Raises:
@@ -248,6 +254,8 @@ class PathChangeService:
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
                     await self._submit_parts(plan, left, reply)
+            if left and not left[0].start and request.HasField("remove_path"):
+                await self._check_removals(plan)  # the owner cannot refuse them now
             queued = [await self.submit.enqueue(store, plan.changes[part]) for part in left]
         answers = [await changes.reply() for changes in queued]
         try:
