@@ -315,7 +315,8 @@ class TreeChanges:
             return
         if value is not None:
             before = self._view.xattrs(ino).get(name)
-            if (more_bytes := len(value) - (-len(name) if before is None else len(before))) > 0:
+            more_bytes = len(name) + len(value) if before is None else len(value) - len(before)
+            if more_bytes > 0:
                 await self._rules.check_quota(store, more_bytes, self._write_back.drop_removed)
 
         def plan() -> Planned:
