@@ -213,8 +213,8 @@ def test_a_returned_removal_leaves_a_file_that_was_written_since(federation: Tes
 )
 def test_returned_settings_shorten_no_retention(federation: TestFederation, media: bytes, shorter: Any) -> None:
     configure(federation.catalogs["alice"], strategy=feed_pb2.BACKUP, limits={"keep_versions": 5})
-    with lost(federation) as alice:
-        configure(alice, replicas=3, **shorter)
+    with lost(federation) as alice, patch.object(datastores, "limits_of", return_value=Mock(keep_seconds=0)):
+        configure(alice, replicas=3, **shorter)  # as version 0.1.0, where another strategy brings its own default
     with meanwhile(federation) as alice:
         limits = alice.reader.store(media).limits
         alice.writer.observer = observer = Mock()

@@ -40,6 +40,7 @@ def test_missing_home(federation: Federation, tmp_path: Path) -> None:
     assert not (tmp_path / "nowhere").exists(), "asking makes no home"
 
 
+@pytest.mark.long
 def test_a_name_in_the_other_unicode_form_is_pointed_out(alice: Home) -> None:
     stored, typed = "/media/Ame\u0301lie", "/media/Am\u00e9lie"
     alice.ok("mkdir", stored)
@@ -48,6 +49,7 @@ def test_a_name_in_the_other_unicode_form_is_pointed_out(alice: Home) -> None:
     assert "Unicode" not in alice.run("ls", "/media/Am\u00e8lie").err
 
 
+@pytest.mark.long
 def test_a_name_that_is_not_utf_8_is_printed_in_one_way_and_exact_in_json(alice: Home) -> None:
     path = "/caf\udce9"
     alice.ok("datastore", "create", path)
