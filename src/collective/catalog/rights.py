@@ -170,26 +170,24 @@ def revoke(
         return withdrawn
 
 
-def shorten_to(writer: FeedWriter, made: feed_pb2.Grant) -> list[feed_pb2.Grant]:
+def shorten_to(writer: FeedWriter, made: feed_pb2.Grant) -> bool:
     """Take a new grant's rights out of the longer grants that the same member gave to that subject at that path, so
-    that they end with it. `made` as `Reader.grants` shows it. Returns those grants, with the rights that were taken."""
+    that they end with it. `made` as `Reader.grants` shows it. Returns whether there were any."""
 
     def key(grant: feed_pb2.Grant) -> tuple[str, bytes, str]:
         giver = parse_address(grant.granted_by).domain if grant.granted_by else writer.own_domain
         return grant.subject, _shown_path(writer.reader, grant), giver
 
-    shortened: list[feed_pb2.Grant] = []
     changes: list[GrantChange] = []
     for grant in writer.reader.grants_of(writer.own_domain) if made.valid_until_milliseconds else ():
         is_longer = not 0 < grant.valid_until_milliseconds <= made.valid_until_milliseconds
         if is_longer and key(grant) == key(made) and {*grant.rights} & {*made.rights}:
-            shortened.append(_with_rights(grant, grant.id, made.rights))
             changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
             if kept := {*grant.rights} - {*made.rights}:
                 changes.append(_with_rights(grant, os.urandom(ID_BYTES), kept))
     if changes:
         writer.publish(*changes)
-    return shortened
+    return bool(changes)
 
 
 def overlapping(reader: Reader, grant: feed_pb2.Grant, others: Grants, at: float) -> Iterator[str]:

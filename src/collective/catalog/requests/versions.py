@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import stat
 from bisect import bisect_right
+from collections.abc import Set
 from shlex import quote
 from typing import Any
 
@@ -42,18 +43,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     )
     inodes = _inodes_at(writer, store, names, node)
     rows = writer.database.rows_in(query, store.store_number, ids=inodes)
-    backups = removed_backups(writer.reader, store, names)
-    starts = sorted([*(one.seq for one in found), *(row[1] for row in rows), math.inf])
-    before_ends = sorted([*(row[0] - 0.5 for row in rows if row[-1] not in backups), math.inf])
-
-    def end(row: tuple[Any, ...]) -> float:
-        """A backup file left the path when the next content came, or else before an older one went that took its
-        place: perhaps long before its removal."""
-        ended, began = row[:2]
-        bounds = (times[bisect_right(times, began)] for times in (starts, before_ends) if row[-1] in backups)
-        return float(next((bound for bound in bounds if bound <= ended), ended))
-
-    rows.sort(key=end, reverse=True)  # a file that was renamed to the path may be older than the one that it replaced
+    _sort_by_end(rows, removed_backups(writer.reader, store, names), [one.seq for one in found])
     found += [
         control_pb2.FileVersion(
             seq=change,
@@ -76,6 +66,26 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
             f"a removed folder comes back with: collective trash restore {quote(shown)}",
         )
     return found
+
+
+def _sort_by_end(rows: list[tuple[Any, ...]], backups: Set[int], current: list[int]) -> None:
+    """Sort history rows (ending change, first change, …, inode) by when they left the path, the last first. Their
+    beginnings would mislead: a file that was renamed to the path may be older than the one that it replaced.
+
+    The row of a backup file has its removal, which may be much later. It left the path when the next content began;
+    without one, before the end of an older file that took its place. `current`: the present content's change.
+    """
+    starts = sorted([*current, *(began for _, began, *_ in rows), math.inf])
+    before_ends = sorted([*(ended - 0.5 for ended, *_, inode in rows if inode not in backups), math.inf])
+
+    def left_path(row: tuple[Any, ...]) -> float:
+        ended, began, *_, inode = row
+        for changes in (starts, before_ends) if inode in backups else ():
+            if (following := changes[bisect_right(changes, began)]) <= ended:
+                return float(following)
+        return float(ended)
+
+    rows.sort(key=left_path, reverse=True)
 
 
 def _current(writer: FeedWriter, store: DataStore, node: Node) -> control_pb2.FileVersion:

@@ -111,7 +111,13 @@ class TrashPlaces:
 
     # ------------------------------------------------------------------ drafts
 
-    def needs_draft(self, parent_ino: int, name: bytes) -> bool:
+    def begins_as_draft(self, parent_ino: int, name: bytes, mode: int, *, exclusive: bool) -> bool:
+        """Whether a new inode in a trash folder is a placeholder, or a note or cache that has no DataStore yet."""
+        if trash_folder(parent_ino).part == FILES:
+            return exclusive and (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
+        return stat.S_ISREG(mode) and self._needs_draft(parent_ino, name)
+
+    def _needs_draft(self, parent_ino: int, name: bytes) -> bool:
         """Whether a file of this name could tell about a DataStore that is not known."""
         if not is_trash(parent_ino):
             return False
@@ -163,7 +169,7 @@ class TrashPlaces:
         self.discard_draft(new)
         if old not in drafts:
             return False
-        if not self.needs_draft(*new):
+        if not self._needs_draft(*new):
             await self._store(old, await self.for_new(*new))
             return False
         with suppress(NotFound):

@@ -29,7 +29,7 @@ from collective.mount.changes.operations import (
     with_storable_times,
 )
 from collective.mount.changes.store_rules import StoreRules
-from collective.mount.changes.trash import FILES, is_trash, trash_folder
+from collective.mount.changes.trash import is_trash
 from collective.mount.changes.trash_places import COPY_REFUSED, Contents, TrashPlaces
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
@@ -87,9 +87,7 @@ class TreeChanges:
         if len(new.symlink_target) > MAXIMUM_TARGET_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
         if is_trash(parent_ino):
-            is_file, part = stat.S_ISREG(new.mode), trash_folder(parent_ino).part
-            is_placeholder = exclusive and part == FILES and (is_file or stat.S_ISDIR(new.mode))
-            if is_placeholder or (is_file and self._places.needs_draft(parent_ino, name)):
+            if self._places.begins_as_draft(parent_ino, name, new.mode, exclusive=exclusive):
                 return await self._places.make_draft((parent_ino, name), new)
             parent_ino = await self._places.for_new(parent_ino, name)
         parent = self._directory(parent_ino)
