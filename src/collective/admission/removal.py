@@ -61,7 +61,7 @@ class RemovalService:
             await self.home.change(self.catalog, lambda: self._publish_removal(domain))
             self.home.observer.info("member.removed", member=domain)
             reply.removed = True
-            reply.means.extend(await self.catalog.held_back())
+            reply.means.extend(await self.catalog.unsent_rights_notes())
         return reply
 
     async def revoke_machine(

@@ -78,8 +78,8 @@ class Catalog:
         finally:
             self.notifier.notify()
 
-    async def held_back(self) -> list[str]:
-        """A note for whoever has changed rights, if this home's changes cannot be sent."""
+    async def unsent_rights_notes(self) -> list[str]:
+        """Sync this home's heads; if the disk refuses, return a note for the command that has changed rights."""
         await self.write(self.writer.keep_heads)
         note = f"other homes go by the old rights while the disk of {self.own_domain} is full or fails"
         return [note] if self.writer.head_failure is not None else []

@@ -193,7 +193,7 @@ def _network_jobs(parts: CoordinatorServices, server: DataServer, here: feed_pb2
 
 
 async def _recheck_database(home: Home, observer: Observer) -> None:
-    """Look for the damage that was recorded before this start; what is found is recorded anew."""
+    """While the database is marked for a check, check it; the check records the damage that it finds."""
     is_stopping = threading.Event()
 
     def check() -> None:

@@ -143,7 +143,7 @@ class GrantService:
             return control_pb2.RevokeRightsReply(withdrawn=taken, notes=notes)
 
         reply = await self.catalog.change(take_back)
-        reply.notes.extend(await self.catalog.held_back())
+        reply.notes.extend(await self.catalog.unsent_rights_notes())
         return reply
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
@@ -165,7 +165,7 @@ class GrantService:
             return made
 
         granted = await self.catalog.change(grant)
-        notes += await self.catalog.held_back() + await asyncio.to_thread(self._outlasting, granted)
+        notes += await self.catalog.unsent_rights_notes() + await asyncio.to_thread(self._outlasting, granted)
         if feed_pb2.READ in request.rights:
             notes.append("who may read also receives what was here before: earlier versions, and files since removed")
         if "*" in request.subject:
