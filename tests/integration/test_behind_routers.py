@@ -152,13 +152,30 @@ def test_a_founder_behind_a_router_adds_a_server(federation: Federation, network
     wait_for(lambda: "reaches this home through a third home" in bob.run("doctor").out, "doctor to name the path")
 
 
-def reachable(federation: Federation, network: Network, name: str) -> Home:
+def reachable(federation: Federation, network: Network, name: str, domain: str = "media.collective") -> Home:
     """A home with an address of its own, which it tells; it founds the federation."""
     host = network.host(name)
     home = federation.home(name, address=host.address, ports=[8001, 8002, 8003], prefix=host.prefix)
-    home.ok("federation", "init", "--domain", "media.collective", "--member", name, "--no-datastores")
+    home.ok("federation", "init", "--domain", domain, "--member", name, "--no-datastores")
     home.start()
     return home
+
+
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize(("narrow", "mtu"), [("bob", 1280), ("alice", 1499)])
+def test_films_over_a_line_that_loses_large_packets(
+    federation: Federation, network: Network, tmp_path: Path, narrow: str, mtu: int
+) -> None:
+    """On the way to bob, who dials, or to alice: with a short domain his part of the TLS handshake fills no packet."""
+    alice, bob = reachable(federation, network, "alice", "a.lan"), behind_router(federation, network, "bob")
+    network.line(Line(rtt_ms=10))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    network.drop_large_packets(narrow, mtu)
+    join(bob, alice, alice.address)
+    bob.start()
+    read_film(bob, alice, tmp_path, "film")
+    bob.ok("datastore", "create", "/bobs", "--replicas", "2")
+    bob.ok("put", tmp_path / "film", "/bobs/film", "--level", "two")
 
 
 def joined_by_carol(federation: Federation, network: Network, nat: str, delay_ms: int = 0) -> tuple[Home, Home]:

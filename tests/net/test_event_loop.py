@@ -15,7 +15,7 @@ from support.networks import require_namespaces
 WITHOUT_DNS = """
 import asyncio, socket
 from collective.net.event_loop import EventLoop
-from collective.net.racing import open_socket
+from collective.net.packet_size import open_socket
 
 async def main():
     loop, port = asyncio.get_running_loop(), listener.getsockname()[1]

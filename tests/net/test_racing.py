@@ -10,7 +10,8 @@ from functools import partial
 
 import pytest
 
-from collective.net.racing import STAGGER_SECONDS, first_to_succeed, open_socket
+from collective.net.packet_size import open_socket
+from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 
 
 async def silent(begun: list[str]) -> str:

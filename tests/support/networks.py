@@ -251,6 +251,13 @@ class Network:
         )
         _run(*self.hosts[receiver].prefix, "nft", "-f", "-", text=rules)
 
+    def drop_large_packets(self, receiver: str, mtu: int) -> None:
+        """Lose larger ones on their way to a host, without a word to the sender. It takes a `line`: no offloading."""
+        rule = f'iifname "eth0" meta length > {mtu} drop'
+        rules = f"table inet mtu {{ chain in {{ type filter hook prerouting priority -400; {rule}; }}; }}"
+        namespace = self._routers.get(receiver, self.hosts[receiver].namespace)
+        _run("nsenter", f"--net=/run/netns/{namespace}", "--", "nft", "-f", "-", text=rules)
+
     def heal(self) -> None:
         """Remove every cut."""
         for host in self.hosts.values():

@@ -9,8 +9,8 @@ import pytest
 from collective.core.errors import Full, Unreachable
 from collective.net.data.arrivals import greeting
 from collective.net.endpoints import parse_host_port
+from collective.net.packet_size import open_socket
 from collective.net.paths.connector import Connector
-from collective.net.racing import open_socket
 from collective.transfer.peers.node_tunnels import _open, tunnel_to
 
 BOB = "bob.media.collective"

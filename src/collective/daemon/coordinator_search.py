@@ -23,7 +23,8 @@ from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT
 from collective.net.dns import places_in_dns
 from collective.net.endpoints import parse_host_port
-from collective.net.racing import first_to_succeed, open_socket
+from collective.net.packet_size import open_socket
+from collective.net.racing import first_to_succeed
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0

@@ -8,10 +8,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from aiohappyeyeballs import start_connection
-
 from collective.core.tasks import end_all
-from collective.net.host_names import HOST_NAMES
 
 STAGGER_SECONDS = 0.25  # RFC 8305, section 8
 
@@ -56,12 +53,6 @@ async def first_to_succeed(
             for task in running:
                 if task.done() and not task.cancelled() and task.exception() is None:
                     dispose(task.result())
-
-
-async def open_socket(host: str, port: int) -> socket.socket:
-    """A TCP connection to whichever address of the host answers first, both families in turn. Raises: OSError."""
-    found = [socket.getaddrinfo(one, port, type=socket.SOCK_STREAM)[0] for one in await HOST_NAMES.addresses(host)]
-    return await start_connection(found, happy_eyeballs_delay=STAGGER_SECONDS)
 
 
 @contextmanager

@@ -35,7 +35,7 @@ NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
 NO_DNS_ANSWER = "cannot be looked up: DNS gives no answer"
 STALLS = "accepts the connection, but did not answer in time"
-STALL_HINT = "that machine hangs, or the line is slow or loses large packets: try a lower MTU"
+STALL_HINT = "that machine hangs, or the line is very slow or loses packets"
 
 Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]  # a leaf, and the intermediates that came with it
 

@@ -577,10 +577,13 @@ class LaneHello(_message.Message):
     OLDEST_VERSION_FIELD_NUMBER: _builtins.int
     SOFTWARE_FIELD_NUMBER: _builtins.int
     METHODS_FIELD_NUMBER: _builtins.int
+    PADDING_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """newest protocol version spoken"""
     oldest_version: _builtins.int
     software: _builtins.str
+    padding: _builtins.bytes
+    """ignored: the caller finds out whether a full packet passes (paths.md)"""
     @_builtins.property
     def methods(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """that it answers on this connection; absent in the first releases (data-connections.md)"""
@@ -592,10 +595,11 @@ class LaneHello(_message.Message):
         oldest_version: _builtins.int = ...,
         software: _builtins.str = ...,
         methods: _abc.Iterable[_builtins.int] | None = ...,
+        padding: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["methods", b"methods", "oldest_version", b"oldest_version", "software", b"software", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["methods", b"methods", "oldest_version", b"oldest_version", "padding", b"padding", "software", b"software", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

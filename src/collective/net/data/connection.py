@@ -46,6 +46,7 @@ from collective.net.data.send_queue import SendQueue, as_views
 from collective.net.data.silence import SilenceWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
+from collective.net.packet_size import FULL_PACKET_BYTES
 from collective.net.request_memory import ConnectionShare
 from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_place
 from collective.wire import lane_pb2
@@ -92,6 +93,9 @@ class DataConnection(asyncio.BufferedProtocol):
         self.heard_at = self._loop.time()
         """When bytes came last, by the event loop's clock."""
         self.on_silence: Callable[[], object] = self.let_leave
+        self.tries_full_packet = False
+        """Whether the HELLO is padded to fill a packet, and `greeted` waits until the other side has it. The other
+        side's certificates fill one anyway."""
 
         self._reader = FrameReader(self)
         self._queue = SendQueue()
@@ -247,11 +251,11 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._reason is None:
             self._outgoing.ping()
         await self._hello.wait()
-        if not self._methods:
+        if not self._methods or self.tries_full_packet:
             knows_ping = await asyncio.shield(self._outgoing.knows_ping)
             if self._reason is not None:
                 raise self._reason.bare()
-            self._methods = answered_by_release(self.peer.kind, knows_ping=knows_ping)
+            self._methods = self._methods or answered_by_release(self.peer.kind, knows_ping=knows_ping)
 
     def answers(self, method: int) -> bool:
         """Whether the other side knows this method; it may refuse it to this caller all the same."""
@@ -289,6 +293,7 @@ class DataConnection(asyncio.BufferedProtocol):
             oldest_version=DATA_PROTOCOL.oldest,
             software="collective",
             methods=self._incoming.methods,
+            padding=bytes(FULL_PACKET_BYTES if self.tries_full_packet else 0),
         )
         self._queue.send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_B
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import join_host_port, numeric_address, parse_host_port
 from collective.net.host_names import HOST_NAMES, is_unanswered, result_of
+from collective.net.packet_size import shake_hands
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import PathTable, PeerPaths
 from collective.net.racing import first_to_succeed
@@ -124,27 +126,34 @@ class _Dial:
         return await first_to_succeed(self._attempts(new), self._give_up)
 
     async def _connect(self, target: str) -> DataConnection:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        async with asyncio.timeout(self._seconds):
+            opened = await self._dialer.paths.connector.open(self._ways.peer, target)
+        round_trip_seconds = loop.time() - began
+        if not self._is_indirect:
+            self._ways.note_stall(self._place, stalled_handshake(self.who))
+        async with asyncio.timeout_at(began + self._seconds + DIAL_ROUND_TRIPS * round_trip_seconds):
+            if self._is_indirect or self._host in THIS_MACHINE:
+                return await self._greet(opened)
+            return await shake_hands(opened, parse_host_port(target), round_trip_seconds, self._greet, self._give_up)
+
+    async def _greet(self, opened: socket.socket) -> DataConnection:
         is_elsewhere = self._is_indirect or self._host not in THIS_MACHINE
         is_proxied, credentials = self._ways.is_local_proxy(self._place), self._dialer.credentials
         connection = DataConnection(self._side(), notices_silence=is_elsewhere, is_proxied=is_proxied)
-        loop = asyncio.get_running_loop()
-        began = loop.time()
+        connection.tries_full_packet = is_elsewhere and not self._is_indirect
         try:
-            async with asyncio.timeout(self._seconds):
-                opened = await self._dialer.paths.connector.open(self._ways.peer, target)
-            if not self._is_indirect:
-                self._ways.note_stall(self._place, stalled_handshake(self.who))
-            async with asyncio.timeout_at(began + self._seconds + DIAL_ROUND_TRIPS * (loop.time() - began)):
-                keep_socket_alive(opened)
-                await loop.create_connection(
-                    lambda: connection,
-                    sock=opened,
-                    server_hostname=self._host,
-                    ssl=_context_of(credentials, credentials.chain_pem),
-                    ssl_handshake_timeout=self._seconds,
-                    ssl_shutdown_timeout=SHUTDOWN_SECONDS,
-                )
-                await connection.greeted()
+            keep_socket_alive(opened)
+            await asyncio.get_running_loop().create_connection(
+                lambda: connection,
+                sock=opened,
+                server_hostname=self._host,
+                ssl=_context_of(credentials, credentials.chain_pem),
+                ssl_handshake_timeout=self._seconds,
+                ssl_shutdown_timeout=SHUTDOWN_SECONDS,
+            )
+            await connection.greeted()
         except BaseException:
             self._give_up(connection)
             raise

@@ -27,7 +27,8 @@ from collective.core.tasks import Tasks
 from collective.net.acceptor import network_of
 from collective.net.endpoints import join_host_port
 from collective.net.host_names import HOST_NAMES
-from collective.net.racing import first_to_succeed, open_socket
+from collective.net.packet_size import open_socket
+from collective.net.racing import first_to_succeed
 from collective.net.tls import Chain, dns_silence, handshake_error, peer_chain, stalled_handshake
 
 MAX_QUESTION_BYTES = 16 << 10
@@ -198,7 +199,7 @@ async def _connect(host: str, port: int) -> _Connection:
 
     async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         nonlocal on_timeout
-        opened = await open_socket(address, port)
+        opened = await open_socket(address, port, small=True)  # a guest sends little
         on_timeout = stalled_handshake(who)
         return await asyncio.open_connection(sock=opened, ssl=context, server_hostname=host)
 

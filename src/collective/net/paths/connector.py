@@ -22,7 +22,7 @@ from collective.core.sizes import KIB
 from collective.core.tasks import Tasks, run_all
 from collective.net.endpoints import parse_host_port
 from collective.net.listeners import accept_from
-from collective.net.racing import open_socket
+from collective.net.packet_size import open_socket
 from collective.net.tls import SILENT_HINT
 
 Connect = Callable[[], Awaitable[socket.socket]]

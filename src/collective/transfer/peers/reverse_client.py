@@ -33,9 +33,10 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.data.silence import report_of
 from collective.net.endpoints import parse_host_port
+from collective.net.packet_size import open_socket
 from collective.net.paths.connector import Connect, join
 from collective.net.paths.hole_punching import free_port, open_from_own_port, public_place, punch_hole, receive_address
-from collective.net.racing import closing_on_error, first_to_succeed, open_socket
+from collective.net.racing import closing_on_error, first_to_succeed
 from collective.net.tls import keep_socket_alive
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import lane_pb2

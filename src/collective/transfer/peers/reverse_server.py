@@ -38,9 +38,10 @@ from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
+from collective.net.packet_size import open_socket
 from collective.net.paths.connector import Connect, join
 from collective.net.paths.hole_punching import send_address
-from collective.net.racing import first_to_succeed, open_socket
+from collective.net.racing import first_to_succeed
 from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
 
