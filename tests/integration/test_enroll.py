@@ -268,6 +268,31 @@ def test_machines_can_be_revoked_after_the_database_was_lost(
 
 
 @pytest.mark.long
+def test_codes_end_when_they_or_an_administrators_machine_are_revoked(alice: Home, tmp_path: Path) -> None:
+    def code_for(name: str, maker: Home = alice) -> str:
+        return maker.ok("enroll", "token", "--as", name, "--json").json["enroll"].split()[-1]
+
+    def works(code: str) -> bool:
+        return Home(tmp_path / code[:4], "machine").run("enroll", "--token", code).code == 0
+
+    laptop = enrolled(alice, tmp_path, "laptop", "--admin")
+    enrolled(alice, tmp_path, "tv")
+    codes = {name: code_for(name) for name in ("by-name", "by-code", "kept")}
+    alice.ok("enroll", "revoke", "by-name")
+    alice.ok("federation", "invite", "revoke", codes["by-code"])
+    assert not alice.ok("enroll", "revoke", "tv").err
+    assert [name for name, code in codes.items() if works(code)] == ["kept"]
+
+    code_for("spare")
+    assert "earlier code for spare is void" in alice.ok("enroll", "token", "--as", "spare").err
+    thiefs = code_for("spare", laptop)
+    laptop.ok("federation", "invite", "create")
+    said = alice.ok("enroll", "revoke", "laptop").err
+    assert all(part in said for part in ("for spare", "enrolled machines (kept)", "1 open invite")), said
+    assert not works(thiefs)
+
+
+@pytest.mark.long
 def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     """`status` names the node that the home waits for, and how to end that. It can be used again later."""
 
@@ -285,6 +310,7 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     (mend,) = nodes_down()
     assert mend.endswith("collective enroll revoke node-01")
     assert "/media/film" in alice.run("enroll", "revoke", "node-01").out
+    assert alice.run("enroll", "revoke", "node-01", "--json").json["lost_paths"] == ["/media/film"]
     assert alice.ok("enroll", "revoke", "node-01", "--yes", "--json").json["certificate_valid"]
     assert "taken out already" in alice.run("enroll", "revoke", "node-01").err
     assert not files.draining(), "it would take nothing after the next start"

@@ -124,6 +124,22 @@ def test_of_two_recovered_machines_the_first_to_run_is_the_home(federation: Fede
     assert bob.ok("ls", "/media").out.split() == ["after", "before", "beside"]
 
 
+@pytest.mark.long
+def test_new_words_say_where_only_the_old_ones_work(federation: Federation) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    said = []
+    recovery_words_from(alice.command("recovery", "setup"), said)
+    bob.stop()
+    recovery_words_from(alice.command("recovery", "setup"), said)
+    assert "not yet confirmed" not in said[0]
+    assert "not yet confirmed by bob@media.collective" in said[1]
+    assert "keep the old list" in said[1]
+
+
 def lose_alice(federation: Federation, tmp_path: Path) -> str:
     """She has /media/before, which bob reads; her recovery words."""
     bob, alice = federation.found("bob"), federation.join("alice")

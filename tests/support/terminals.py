@@ -11,8 +11,9 @@ from collections.abc import Sequence
 SECONDS = 60
 
 
-def recovery_words_from(command: Sequence[str]) -> list[str]:
-    """Run `recovery setup`, type back what it asks for, and return the twelve words that it showed."""
+def recovery_words_from(command: Sequence[str], said: list[str] | None = None) -> list[str]:
+    """Run `recovery setup`, type back what it asks for, and return the twelve words that it showed. `said` gets all
+    that it printed."""
     ours, theirs = pty.openpty()
     process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True)
     os.close(theirs)
@@ -30,6 +31,8 @@ def recovery_words_from(command: Sequence[str]) -> list[str]:
             os.write(ours, f"{words[int(questions[-1])] if questions[-1] else 'y'}\n".encode())
     os.close(ours)
     assert process.wait(SECONDS) == 0, shown
+    if said is not None:
+        said.append(shown)
     return [words[number] for number in range(1, 13)]
 
 

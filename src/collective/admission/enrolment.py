@@ -65,12 +65,13 @@ class EnrolmentService:
         )
         code, invite = new_invite(terms)
 
-        def keep() -> None:
+        def keep() -> list[str]:
             self._check_free(name)
-            add_enrolment(self.catalog.writer, invite, name)
+            return add_enrolment(self.catalog.writer, invite, name)
 
-        await self.catalog.write(keep)
-        return self.home.code_reply(code, terms)
+        reply = self.home.code_reply(code, terms)
+        reply.notes.extend(await self.catalog.write(keep))
+        return reply
 
     def find(self, id_: bytes) -> Invitation | None:
         """The code with that id, when it is one of this home's."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from collective.admission.admitting_home import AdmittingHome, holds_root
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
+from collective.catalog.enrolments import open_codes, withdraw_codes
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
 from collective.catalog.models import path_text
 from collective.catalog.permissions import has_expired, rights_text
@@ -103,7 +104,11 @@ class InviteCommands:
     async def revoke(
         self, caller: Caller, request: admission_pb2.RevokeInviteRequest
     ) -> admission_pb2.RevokeInviteReply:
-        """Withdraw an invite, given by its id or the id's first bytes. Homes that joined with it stay members."""
+        """Withdraw an invite, given by its id or the id's first bytes. Homes that joined with it stay members. The
+        whole id of an unused code of `enroll token` or `recovery allow` withdraws that."""
+        if name := open_codes(self.catalog.writer).get(request.id):
+            await self.catalog.change(withdraw_codes, [request.id])
+            return admission_pb2.RevokeInviteReply(notes=[f"it was the code for {name}"])
         known = invites_of(self.catalog.reader, self.catalog.own_domain)
         matching = [one.invite.id for one in known if one.invite.id.startswith(request.id)]
         if len(matching) > 1:

@@ -71,9 +71,9 @@ class RecoveryService:
         terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
         terms.recovery.CopyFrom(admission_pb2.RecoveryTerms(member_domain=member.domain, words_key=backup.words_key))
         code, invite = new_invite(terms)
-        await self.catalog.change(add_enrolment, invite, member.domain)  # replaces the member's unused code
-        await self._notify(member.domain)
         reply = self.home.code_reply(code, terms)
+        reply.notes.extend(await self.catalog.change(add_enrolment, invite, member.domain))
+        await self._notify(member.domain)
         if all(endpoint.type == "lan" for endpoint in self.home.endpoints()):
             reply.notes.append(
                 "this home publishes no address outside your own network: bring the new machine here for that command,"

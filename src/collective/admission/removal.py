@@ -16,8 +16,9 @@ from google.protobuf.message import Message
 from collective.admission.admitting_home import AdmittingHome, check_holds_root
 from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_keys
 from collective.catalog import Catalog, DataStore
-from collective.catalog.enrolments import forget_enrolment
+from collective.catalog.enrolments import forget_enrolment, may_administer, open_codes, withdraw_codes
 from collective.catalog.feeds.store_keys import key_recipients
+from collective.catalog.invites import invites_of
 from collective.catalog.models import path_text
 from collective.catalog.purge import queued_changes
 from collective.core.address import member_identity
@@ -82,20 +83,42 @@ class RemovalService:
             hint = f"start the coordinator without --storage, then: collective enroll revoke {request.name}"
             raise Refused(f"{request.name} is a part of the coordinator itself", hint)
         if not (key_hashes or is_node):
+            if ids := [id_ for id_, name in open_codes(self.catalog.writer).items() if name == request.name]:
+                if not request.dry_run:
+                    await self.catalog.change(withdraw_codes, ids)
+                return control_pb2.RevokeMachineReply(notes=[f"{request.name} has not enrolled: only its code ends"])
             if request.name in dict(certified_by_hand(self.home.identity_directory, self.catalog.own_domain)):
                 return control_pb2.RevokeMachineReply()  # it is revoked already
             raise _no_machine(request.name, machines)
+        is_admin = not is_node and may_administer(self.catalog.reader, request.name)
+        notes = list(self._left_by_admin(request.name, machines)) if is_admin else []
         if request.dry_run:
-            return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
+            return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply(notes=notes)
         if request.only_if_empty:
             await self.nodes.withdraw_empty(address)  # first: no commit counts on it from here on
-        await self.home.change(self.catalog, lambda: self._revoke(request, key_hashes, address))
+        await self.home.change(self.catalog, lambda: self._revoke(request, key_hashes, address, is_admin))
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
-        return control_pb2.RevokeMachineReply(certificate_stays=not key_hashes)
+        return control_pb2.RevokeMachineReply(certificate_stays=not key_hashes, notes=notes)
 
-    def _revoke(self, request: control_pb2.RevokeMachineRequest, key_hashes: list[bytes], address: str) -> None:
+    def _left_by_admin(self, name: str, machines: Sequence[feed_pb2.MachineKey]) -> Iterator[str]:
+        """The ways in that whoever has an administrator's machine may have opened."""
+        catalog, now_milliseconds = self.catalog, self.catalog.clock.wall() * 1000
+        if codes := open_codes(catalog.writer):
+            yield f"unused codes end with it, since it may have made them: for {', '.join(sorted(codes.values()))}"
+        made = ["grants (`collective audit`)"]
+        if others := sorted({machine.name for machine in machines} - {name}):
+            made.append(f"enrolled machines ({', '.join(others)})")
+        if count := sum(
+            one.state(now_milliseconds) == "open" for one in invites_of(catalog.reader, catalog.own_domain)
+        ):
+            made.append(f"{format_count(count, 'open invite')} (`collective federation invite list`)")
+        yield f"if somebody else had {name}, check what stays: {', '.join(made)}"
+
+    def _revoke(
+        self, request: control_pb2.RevokeMachineRequest, key_hashes: list[bytes], address: str, is_admin: bool
+    ) -> None:
         changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in key_hashes]
         record = self.catalog.reader.own_member_record()
         others = [node for node in record.nodes if node.address != address]
@@ -107,6 +130,8 @@ class RemovalService:
             if changes:
                 self.catalog.writer.publish(*changes)
             forget_enrolment(self.catalog.writer, request.name)
+            if is_admin:
+                withdraw_codes(self.catalog.writer, open_codes(self.catalog.writer))
 
     def _domain(self, member: str) -> str:
         domain = self.home.domain_of(member)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import Invitation
 from collective.catalog.queries.reader import Reader
@@ -9,13 +11,37 @@ from collective.core.errors import Refused
 from collective.wire import admission_pb2, feed_pb2
 
 
-def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> None:
-    """Keep a code's public half, in place of an earlier one for the same name."""
+def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> list[str]:
+    """Keep a code's public half, in place of an earlier one for the same name; a note if that was still open."""
     with writer.database.change():
+        notes = [f"the earlier code for {name} is void"] if name in open_codes(writer).values() else []
         writer.database.execute("DELETE FROM enrolments WHERE name = ?", name)
         writer.database.execute(
             "INSERT INTO enrolments VALUES (?, ?, ?, NULL)", invite.id, name, invite.SerializeToString()
         )
+        return notes
+
+
+def open_codes(writer: FeedWriter) -> dict[bytes, str]:
+    """The codes that can still be used: by id, the name of the machine or the domain of the member to be recovered."""
+    reader, now_milliseconds = writer.reader, writer.clock.wall() * 1000
+    unused = reader.database.rows("SELECT id, name FROM enrolments WHERE public_key IS NULL")
+    return {
+        id_: name
+        for id_, name in unused
+        if (one := find_enrolment(reader, id_)) and one.state(now_milliseconds) == "open"
+    }
+
+
+def withdraw_codes(writer: FeedWriter, ids: Iterable[bytes]) -> None:
+    """Those that were used meanwhile stay, since they hold their machines' keys."""
+    writer.database.execute_many("DELETE FROM enrolments WHERE id = ? AND public_key IS NULL", [(one,) for one in ids])
+
+
+def may_administer(reader: Reader, name: str) -> bool:
+    """Whether a machine was enrolled with `--admin`, or that is not known."""
+    found = find_enrolment(reader, reader.database.value("SELECT id FROM enrolments WHERE name = ?", name) or b"")
+    return found is None or "admin" in found.terms.component.capabilities
 
 
 def find_enrolment(reader: Reader, id_: bytes) -> Invitation | None:
@@ -32,7 +58,8 @@ def use_enrolment(writer: FeedWriter, id_: bytes, public_key: bytes, now_millise
     """Note the machine that a code is used for; the same one may come again. Raises: Refused."""
     with writer.database.change():
         found = find_enrolment(writer.reader, id_)
-        assert found is not None
+        if found is None:
+            raise Refused("this code was withdrawn", "make a new one")
         if writer.database.value("SELECT public_key FROM enrolments WHERE id = ?", id_) == public_key:
             return
         if (state := found.state(now_milliseconds)) != "open":

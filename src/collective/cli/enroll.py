@@ -8,7 +8,7 @@ from collective.cli.arguments import Pasted, current_folder, current_home, shown
 from collective.cli.calls import call, revoke_machine
 from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
-from collective.cli.printing import confirmed, fields_of, json_option, print_result, say, wants_json
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, wants_json
 from collective.core.errors import Misconfigured, Refused
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count
@@ -70,6 +70,7 @@ def token_command(name: str, kind: str | None, admin: bool) -> None:
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())
     request = admission_pb2.CreateTokenRequest(component=component)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
+    note(*reply.notes)
     say(f"Code for {name}: {reply.code}")
     say("Valid for an hour. On that machine:")
     print_code(reply, "collective enroll --token", "enroll", name=name, type=kind)
@@ -83,6 +84,7 @@ def token_command(name: str, kind: str | None, admin: bool) -> None:
 @json_option
 def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
     """Withdraw the certificate of the machine NAME for good. The name can be used again for another one.
+    Of a machine that has not enrolled yet, the code is withdrawn.
 
     A storage node's files are copied again from other homes. When some lie on it alone, they are listed first.
     `node-01` keeps its certificate for a later start with `--storage`: the home only stops waiting for it.
@@ -92,15 +94,18 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
     if dry_run or not yes:
         found = revoke_machine(folder, request)
         is_risky = bool(found.contents_lost or found.unknown_reason)
-        if dry_run or (is_risky and not wants_json()):
+        if dry_run or is_risky:
             _print_consequences(name, found)
         if dry_run:
+            note(*found.notes)
             return
         if is_risky and (wants_json() or not confirmed(f"Revoke {name}?")):
             raise Refused("nothing was done", f"if that is what you want: collective enroll revoke {name} --yes")
     request.dry_run = False
-    stays = revoke_machine(folder, request).certificate_stays
-    effect = "is revoked: its certificate is not accepted any more"
+    done = revoke_machine(folder, request)
+    note(*done.notes)
+    stays = done.certificate_stays
+    effect = "is revoked: it is not accepted any more"
     if stays:
         effect = "is taken out: this home does not wait for it any more. Its certificate stays valid"
     print_result({"name": name, "revoked": True, "certificate_valid": stays}, [f"{name} {effect}."])
@@ -126,4 +131,4 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> Non
     say(f"  - lost, since they are on {name} alone: {lost}")
     if found.contents_lost > len(found.lost_paths):
         say("    that counts queued and refused files too, which `collective pending` names")
-    say(f"To keep them, start {name}, repair its disk if that fails, and fetch them first: collective get PATH")
+    say(f"To keep them, empty it while it runs: collective node drain {name}; or fetch them: collective get PATH")

@@ -133,7 +133,10 @@ def confirm(member: str) -> None:
 @click.argument("which", metavar="CODE|ID")
 @json_option
 def revoke(which: str) -> None:
-    """Withdraw an invite, by its code or by the id that `invite list` shows. Homes that joined with it stay members."""
+    """Withdraw an invite, by its code or by the id that `invite list` shows. Homes that joined with it stay members.
+
+    It also withdraws a code of `enroll token` or `recovery allow`.
+    """
     request = admission_pb2.RevokeInviteRequest(id=_id_of(which))
     note(*call(current_folder(), request, admission_pb2.RevokeInviteReply).notes)
     print_result({"withdrawn": which}, ["The invite is revoked."])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import closing
 
@@ -13,7 +14,7 @@ from collective.admission.key_backup import open_backup
 from collective.catalog import Reader
 from collective.catalog.key_backups import key_backup
 from collective.cli.arguments import current_folder, current_home
-from collective.cli.calls import call
+from collective.cli.calls import call, read_status
 from collective.cli.founding import endpoint_option, next_start, open_ports_option, reachability
 from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
@@ -23,7 +24,7 @@ from collective.core.errors import Corrupt, NotFound, Refused
 from collective.core.whole_files import text_or_empty
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
-from collective.daemon.recovering import recover_home
+from collective.daemon.recovering import OTHER_LIST_HINT, recover_home
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.succeeding import succeed
 from collective.identity import ensure_private_directory
@@ -38,6 +39,8 @@ from collective.wire import admission_pb2
 
 COLUMNS = 3
 WORDS_ASKED = 3  # typed back before the words count
+CONFIRM_SECONDS = 10.0
+POLL_SECONDS = 0.3
 
 
 @click.group()
@@ -57,7 +60,7 @@ def setup() -> None:
     with home.reading() as reader:
         has_words = key_backup(reader, reader.own_domain) is not None
     if has_words:
-        question = "This home has recovery words. New ones take their place, and the old ones open nothing more. Go on?"
+        question = "This home has recovery words. New ones take their place at each home that hears of them. Go on?"
         if not confirmed(question):
             raise Refused("nothing was changed")
     words = new_recovery_words()
@@ -78,9 +81,28 @@ def setup() -> None:
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
     with home.reading() as reader:
-        is_alone = reader.active_members().keys() <= {reader.own_domain}
-    if is_alone:
+        friends = reader.active_members().keys() - {reader.own_domain}
+    if not friends:
         note("no other home keeps your keys yet: until a friend joins, keep a copy of this home's whole folder")
+    elif lacking := _without_backup(home, friends):
+        names = ", ".join(map(member_identity, sorted(lacking)))
+        works = "only the old words work there" if has_words else "these words do not work there"
+        note(f"not yet confirmed by {names}: until this home's coordinator has reached them, {works}")
+        if lacking == friends:
+            keep = "keep the old list too" if has_words else "keep a copy of this home's whole folder"
+            note(f"{keep}, as long as `collective status` says that no other home has the backup of your keys")
+
+
+def _without_backup(home: Home, friends: set[str]) -> set[str]:
+    """Those that have not confirmed the latest key backup; connected ones are waited for."""
+    deadline = time.monotonic() + CONFIRM_SECONDS
+    while True:
+        status = read_status(home)
+        lacking = friends - set(status["recovery"]["homes"])
+        is_awaited = any(peer["connected"] and peer["member"] in lacking for peer in status["peers"])
+        if not is_awaited or time.monotonic() > deadline:
+            return lacking
+        time.sleep(POLL_SECONDS)
 
 
 def _ask_back(number: int, word: str) -> None:
@@ -103,7 +125,7 @@ def check() -> None:
         try:
             open_backup(words_key, backup.encrypted, reader.own_domain)
         except Corrupt as error:
-            raise Refused("these are not the recovery words of this home", "only the last list counts") from error
+            raise Refused("these are not the recovery words of this home", OTHER_LIST_HINT) from error
     home.note_words_checked(SystemClock().wall())
     print_result({"right": True}, ["The words are right: they open this home's keys."])
 
@@ -204,6 +226,6 @@ def _ask_words(public_key: bytes) -> tuple[str, ...]:
             words = parse_recovery_words(text)
             if _public_key(words) == public_key:
                 return words
-            note("these are words of another list; only the last one that was made counts")
+            note(f"these are words of another list; {OTHER_LIST_HINT}")
         except Refused as error:
             note(str(error))

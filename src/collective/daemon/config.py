@@ -314,7 +314,7 @@ class PerformanceSection(Section):
         default=None, description="How much of what was read may stay in this machine's page cache. null: no limit."
     )
     enable_compression: bool = Field(
-        default=False, description="Has no effect: chunks are stored encrypted, and encrypted data does not compress."
+        default=False, description="Has no effect: films, photos and what restic or borg write are compressed already."
     )
 
     @property

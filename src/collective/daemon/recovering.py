@@ -19,6 +19,8 @@ from collective.daemon.joining import KnownCode, place_as_endpoint
 from collective.identity.certificates import parse_certificate
 from collective.identity.recovery_words import recovery_key
 
+OTHER_LIST_HINT = "only the last list counts, or an earlier one at a home that has not heard of the last"
+
 
 async def recover_home(home: Home, code: KnownCode, words: tuple[str, ...], reach: Reachability, clock: Clock) -> str:
     """Make the home with a recovery code, and return its member's domain. What the folder still has of that member
@@ -32,9 +34,7 @@ async def recover_home(home: Home, code: KnownCode, words: tuple[str, ...], reac
         home.check_keys_not_lost()  # another member's
     words_key = recovery_key(words)
     if words_key.public_key().public_bytes_raw() != terms.words_key:
-        raise Refused(
-            "these are not the recovery words of this home", "look for a newer list: only the last one counts"
-        )
+        raise Refused("these are not the recovery words of this home", OTHER_LIST_HINT)
     recovery = (await code.redeem(request_to_recover(code.keys, offer))).recovery
     backup = open_backup(words_key, recovery.encrypted, terms.member_domain)
     try:

@@ -3895,6 +3895,7 @@ class RevokeMachineReply(_message.Message):
     LOST_PATHS_FIELD_NUMBER: _builtins.int
     UNKNOWN_REASON_FIELD_NUMBER: _builtins.int
     CERTIFICATE_STAYS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     contents_elsewhere: _builtins.int
     """With `dry_run`, contents that no other node of this home has whole: those that other homes have too, and those that are lost."""
     contents_lost: _builtins.int
@@ -3906,6 +3907,8 @@ class RevokeMachineReply(_message.Message):
     def lost_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """of existing files, some of them"""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -3914,10 +3917,11 @@ class RevokeMachineReply(_message.Message):
         lost_paths: _abc.Iterable[_builtins.bytes] | None = ...,
         unknown_reason: _builtins.str = ...,
         certificate_stays: _builtins.bool = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_stays", b"certificate_stays", "contents_elsewhere", b"contents_elsewhere", "contents_lost", b"contents_lost", "lost_paths", b"lost_paths", "unknown_reason", b"unknown_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_stays", b"certificate_stays", "contents_elsewhere", b"contents_elsewhere", "contents_lost", b"contents_lost", "lost_paths", b"lost_paths", "notes", b"notes", "unknown_reason", b"unknown_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
