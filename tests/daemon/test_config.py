@@ -16,7 +16,7 @@ from collective.daemon.config import (
     load_node_config,
     save_config,
 )
-from collective.daemon.home_folder import HomeFolder, default_home
+from collective.daemon.home_folder import HomeFolder, default_home, storage_place
 
 COORDINATOR = """
 {
@@ -246,6 +246,36 @@ def test_a_broken_file_is_refused_in_words(file: Path, text: str, words: str, re
         load_coordinator_config(file, {})
     assert words in caught.value.message
     assert remedy in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"alerts": {"webhooks": ["ntfy.sh/SECRET"]}}',
+        '{"alerts": {"webhooks": {"type": "ntfy", "token": "SECRET"}}}',
+        '{"alerts": {"webhooks": [{"type": "https://ntfy.sh/SECRET"}]}}',
+        '{"alerts": {"email": {"to": ["a@example.org"], "server": "smtp://a:it\'s SECRET@example.org"}}}',
+        '{"alerts": {"email": {"to": ["a@example.org"], "server": "a:SECRET@example.org"}}}',
+        '{"federation": {"domain": "https://ntfy.sh/SECRET"}}',
+        '{"alerts": {"webhooks": [{"type": "ntfy" "url": "https://ntfy.sh/SECRET"}]}}',
+        '{// "url": "https://ntfy.sh/SECRET"\n}',
+    ],
+)
+def test_a_password_in_a_broken_file_is_not_repeated(file: Path, text: str) -> None:
+    """The error goes to the log."""
+    file.write_text(text)
+    with pytest.raises(Misconfigured, match="line 1") as caught:
+        load_coordinator_config(file, {})
+    assert "SECRET" not in str(caught.value).upper()
+
+
+@pytest.mark.parametrize("place", ["s3://KEY:SECRET@b/p", "s3://KEY:a/SECRET@b", "https://KEY:SECRET@example.org/b"])
+def test_a_key_in_the_storage_path_is_refused_and_not_repeated(place: str) -> None:
+    """As a bucket's name it would stand in the log, in `status` and in the start line."""
+    with pytest.raises(Misconfigured, match="AWS_SECRET_ACCESS_KEY") as caught:
+        storage_place(place, Path())
+    assert "SECRET@" not in str(caught.value)
+    assert storage_place("s3://b/alice@home", Path()) == "s3://b/alice@home"
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,8 @@ def _shown(text: str) -> str:
 
 
 def _nearest(text: str) -> str:
-    """What a person may write for a refused domain; "" when nothing of it is left, and for an address."""
-    if "@" in text:
+    """What a person may write for a refused domain; "" when nothing of it is left, and for an address or URL."""
+    if "@" in text or "://" in text:
         return ""
     letters = unicodedata.normalize("NFKD", unicodedata.normalize("NFC", text).lower().translate(_TWO_LETTERS))
     plain = "".join(letter for letter in letters if not unicodedata.combining(letter))

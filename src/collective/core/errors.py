@@ -14,6 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
+_QUOTED = re.compile(r"""(?<!\w)(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
+_MAY_BE_SECRET = re.compile(r"://|:[^:]*@")  # a URL, whose path may be a topic or key, or USER:PASSWORD@HOST
+
 
 class CollectiveError(Exception):
     """What happened (`message`), and what to do next (`hint`, one line, may be empty)."""
@@ -96,7 +99,15 @@ class Full(CollectiveError):
 
 
 class Misconfigured(CollectiveError):
-    """A file, setting, key or mode is wrong here, at home; its owner can mend it."""
+    """A file, setting, key or mode is wrong here, at home; its owner can mend it.
+
+    The message goes to logs, so it does not repeat a quoted value that may hold a secret.
+    """
+
+    def __init__(self, message: str, hint: str = "") -> None:
+        super().__init__(
+            _QUOTED.sub(lambda one: "this URL" if _MAY_BE_SECRET.search(one[0]) else one[0], message), hint
+        )
 
 
 @dataclass(frozen=True)

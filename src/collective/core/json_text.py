@@ -189,9 +189,10 @@ class _Parser:
             self._refuse(f"JSON has no comments: {self._shown()}", "remove it")
 
     def _shown(self) -> str:
-        """What stands here, to the end of its line."""
+        """What stands here, to the end of its line, or to the part of a URL that may hold a secret."""
         rest = self._text[self._at : self._at + SHOWN_CHARACTERS + 1].partition("\n")[0].rstrip()
-        return rest if len(rest) <= SHOWN_CHARACTERS else rest[:SHOWN_CHARACTERS] + "…"
+        shown = rest.partition("://")[0][:SHOWN_CHARACTERS]
+        return rest if shown == rest else f"{shown}…"
 
     def _shown_word(self) -> str:
         word = _WORD.match(self._text, self._at)

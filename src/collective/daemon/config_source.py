@@ -20,13 +20,14 @@ MAX_FILE_BYTES = 4 << 20  # a whole film given by mistake is not read to its end
 NULL_MEANS_NEVER = frozenset({"rereplicate_after"})  # keys that take null and have another default
 
 # What pydantic found -> (what is wrong, what to do); `{input}` and the error's own values are filled in.
+# What may be a group or a list is not repeated: it may hold a password.
 _WORDS: Mapping[str, tuple[str, str]] = {
     "missing": ("this key is missing", "add it"),
     "literal_error": ("{input!r} is not possible here", "write {expected}"),
-    "string_type": ("{input!r} is not a text", "write it in double quotes"),
-    "model_type": ("{input!r} is not a group of keys", "write {{ }} around the keys"),
-    "tuple_type": ("{input!r} is not a list", "write [ ] around it"),
-    "dict_type": ("{input!r} is not a group of keys", "write {{ }} around the keys"),
+    "string_type": ("this is not a text", "write it in double quotes"),
+    "model_type": ("this is not a group of keys", "write {{ }} around the keys"),
+    "tuple_type": ("this is not a list", "write [ ] around it"),
+    "dict_type": ("this is not a group of keys", "write {{ }} around the keys"),
     "int_type": ("{input!r} is not a whole number", "write one, such as 2"),
     "int_parsing": ("{input!r} is not a whole number", "write one, such as 2"),
     "int_from_float": ("{input!r} is not a whole number", "write one, such as 2"),

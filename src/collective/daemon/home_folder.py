@@ -57,10 +57,11 @@ def bucket_of(place: str) -> tuple[str, str]:
     if not separator:
         return "", ""
     name, _, prefix = rest.partition("/")
-    if scheme.lower() != "s3" or not name:
+    if scheme.lower() != "s3" or not name or "@" in (rest if ":" in name else name):  # a key may have a slash
         raise Misconfigured(
             f"{place!r} names neither a folder nor a bucket",
-            "write s3://BUCKET/PREFIX; where the object store answers is said by AWS_ENDPOINT_URL",
+            "write s3://BUCKET/PREFIX; the object store's address goes into AWS_ENDPOINT_URL, and its key into"
+            " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         )
     return name, prefix.strip("/")
 
