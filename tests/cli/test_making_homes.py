@@ -65,6 +65,13 @@ def test_addresses_given_with_the_request_are_kept() -> None:
     assert "--listen 0.0.0.0:8011" in type_at("bob", "federation join --bundle bundle")
 
 
+def test_options_without_effect_are_named() -> None:
+    assert "--endpoint none has no effect" in type_at("alice", f"{INIT} --endpoint lan:127.0.0.1:8011")
+    type_at("alice", "federation bundle --member dora --out bundle")
+    said = type_at("dora", "federation join --bundle bundle --member doris --via 127.0.0.1:1 --endpoint none")
+    assert [line.split()[1] for line in said.splitlines() if "has no effect" in line] == ["--via", "--member"]
+
+
 def test_an_invite_is_revoked_as_it_was_sent() -> None:
     type_at("alice", INIT)
     code = json.loads(type_at("alice", "federation invite create --json").splitlines()[-1])["code"]

@@ -83,6 +83,11 @@ def typed_options(**replaced: object) -> list[str]:
     return words
 
 
+def note_unused(when: str, **options: object) -> None:
+    """Say which of these options were given, and have no effect `when`."""
+    note(*(f"--{name} has no effect {when}" for name, value in options.items() if value))
+
+
 def plain_path(text: str) -> bytes:
     """The path as typed, where it cannot be followed by an owner."""
     return path_and_owner(text, set())[0]

@@ -14,7 +14,7 @@ from typing import IO
 import click
 
 from collective.admission.offline_join import bundle_with_key
-from collective.cli.arguments import Pasted, current_home, via_option
+from collective.cli.arguments import Pasted, current_home, note_unused, via_option
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say
 from collective.core.address import member_identity, named_member, validate_domain
@@ -48,6 +48,8 @@ open_ports_option = click.option(
 def reachability(endpoints: Sequence[str], open_ports: bool) -> Reachability:
     """What these two options say. Raises: Misconfigured."""
     parsed = [parse_endpoint(text) for text in endpoints if text != "none"]
+    if parsed and "none" in endpoints:
+        note("--endpoint none has no effect beside an address")
     named = [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in parsed]
     return Reachability(named if endpoints else None, open_ports)
 
@@ -144,7 +146,7 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
 @click.option(
     "--member", "--domain", "member", default="", type=Pasted(), metavar="NAME", help="This home's name, like bob."
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation. Without a terminal nothing is asked or read.")
 @endpoint_option
 @open_ports_option
 @json_option
@@ -163,6 +165,7 @@ def join(
         raise click.UsageError("give one of --invite CODE, --bundle FILE and --request FILE")
     home = current_home()
     reach = reachability(endpoints, open_ports)
+    note_unused("without --invite", via=via and not invite)
     if request_file is not None:
         if not member:
             raise click.UsageError("--request needs --member, this home's name or domain")
@@ -176,6 +179,7 @@ def join(
     readable: list[str] = []
     confirmed_by = ""
     if bundle_file is not None:
+        note_unused("with --bundle, which has this home's name", member=member)
         joined = admitted_home(home, SystemClock(), _read(bundle_file), reach)
     else:
         from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
