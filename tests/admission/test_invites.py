@@ -492,7 +492,7 @@ async def test_a_stolen_home_hands_over_more_datastores_than_an_invite_may_name(
 async def test_an_invite_names_what_every_member_may_do_also_for_a_domain_of_its_own(world: World) -> None:
     datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"*@{FEDERATION}")
     reply = await world.inviter().create(Caller(None), admission_pb2.CreateInviteRequest(for_domain="bob.example.org"))
-    assert reply.notes == [f"alice@{FEDERATION} gives *@{FEDERATION} read in /media: the newcomer too"]
+    assert reply.notes[0] == f"alice@{FEDERATION} gives *@{FEDERATION} read in /media: the newcomer too"
 
 
 async def test_an_invite_names_a_grant_to_all_once(world: World) -> None:

@@ -72,6 +72,16 @@ def test_options_without_effect_are_named() -> None:
     assert [line.split()[1] for line in said.splitlines() if "has no effect" in line] == ["--via", "--member"]
 
 
+def test_an_invite_says_whom_it_is_for_and_what_may_be_a_mistake() -> None:
+    type_at("alice", INIT)
+    create, doubts = "federation invite create", ("is the name right?", "only the last --for", "needs WRITE too")
+    said = type_at("alice", f"{create} --for erin --for carol@medai.collective --datastores /media:delete")
+    assert "Good for carol@medai.collective until" in said
+    assert all(doubt in said for doubt in doubts)
+    said = type_at("alice", f"{create} --for carol --datastores /media:write+delete")
+    assert not any(doubt in said for doubt in doubts)
+
+
 def test_an_invite_is_revoked_as_it_was_sent() -> None:
     type_at("alice", INIT)
     code = json.loads(type_at("alice", "federation invite create --json").splitlines()[-1])["code"]

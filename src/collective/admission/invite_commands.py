@@ -80,6 +80,11 @@ class InviteCommands:
         await self.home.publish(self.catalog, invite)
         reply = self.home.code_reply(code, terms)
         reply.notes.extend([*self._reach_notes(), *dict.fromkeys(self._pattern_notes(terms))])
+        if terms.for_domain and not terms.for_domain.endswith(f".{terms.federation_domain}"):
+            whom = member_identity(terms.for_domain)
+            reply.notes.append(
+                f"{whom} is outside this federation's domain, {terms.federation_domain}; is the name right?"
+            )
         return reply
 
     async def list(self, caller: Caller, request: admission_pb2.ListInvitesRequest) -> admission_pb2.ListInvitesReply:

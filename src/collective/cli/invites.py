@@ -44,8 +44,8 @@ def invite() -> None:
 )
 @click.option(
     "--for",
-    "for_domain",
-    default="",
+    "names",
+    multiple=True,
     type=Pasted(),
     metavar="NAME",
     help="Only a home of this name or domain may join with it.",
@@ -58,7 +58,7 @@ def create(
     datastores: tuple[str, ...],
     expires: str,
     max_uses: int,
-    for_domain: str,
+    names: tuple[str, ...],
     confirm: bool,
 ) -> None:
     """Create an invite code, and print the command for your friend to run."""
@@ -67,7 +67,7 @@ def create(
         grants=parse_grants(",".join(datastores)),
         lifetime_seconds=max(1, int(parse_duration(expires))),
         max_uses=max_uses,
-        for_domain=for_domain,
+        for_domain=names[-1] if names else "",
         confirm=confirm,
     )
     home = current_folder()
@@ -75,11 +75,16 @@ def create(
     note(*reply.notes)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
+    if len(names) > 1:
+        note("only the last --for counts: each name needs an invite of its own")
+    writable = {grant.path for grant in request.grants if feed_pb2.WRITE in grant.rights}
+    if any(feed_pb2.DELETE in grant.rights and grant.path not in writable for grant in request.grants):
+        note("removing needs WRITE too: --datastores PATH:write+delete")
     root = shown_fingerprint(load_certificate(home.identity / "root-ca.crt"))
     if not home.client_name and not home.socket.exists():
         note(f"it can be used while this home's coordinator runs, and none does: {home.start_line}")
     given = "; ".join(grant_words(request.grants)) or "nothing yet"
-    homes = "one home" if max_uses == 1 else f"{max_uses} homes"
+    homes = request.for_domain or ("one home" if max_uses == 1 else f"{max_uses} homes")
     until = shown_minute(reply.expires_milliseconds / 1000)
     say(f"Invite code: {reply.code}")
     say(f"Good for {homes} until {until}. Gives: {given}.")
