@@ -216,6 +216,26 @@ def test_recover_stolen_on_the_later_machine_ends_with_a_remedy(federation: Fede
     assert "This home is alice-2@media.collective now" in done.out, done.err
 
 
+def test_recover_stolen_with_a_taken_name_and_a_change_of_mind(federation: Federation, tmp_path: Path) -> None:
+    """Names that the code tells do not use it up. The keys that stay behind are named, and make no successor."""
+    words, bob, new = lose_alice(federation, tmp_path), federation.homes["bob"], federation.home("new")
+    federation.join("carol")
+    code = new_code(bob)
+
+    def recover_with(*options: str) -> str:
+        return new.run("recover", "--code", code, "--without", "carol", *options, input=words).err
+
+    for name in ("alice", "bob"):
+        assert "the code is still unused" in recover_with("--stolen", name)
+    assert "another name after --stolen; it needs no new code" in recover_with("--stolen", "carol")
+    assert f"--home {new.path}/stolen coordinator" in new.run("status").err
+    code = new_code(bob)
+    said = recover_with()
+    assert "--without has no effect" in said
+    assert f"private keys in {new.path}/stolen" in said
+    assert "the home of a member already" in recover_with("--stolen", "alice-2")
+
+
 @pytest.mark.parametrize("lost", ["database", "keys", "machine", "machine, and the disk for a while"])
 def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
     """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""

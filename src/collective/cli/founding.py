@@ -244,9 +244,16 @@ def next_start(home: Home) -> str:
     return f"Next, and leave it running: {home.start_line}{listen}"
 
 
+def note_stolen_home(home: Home) -> None:
+    """Say so if a `recover --stolen` that was given up has left keys in a home that was made in another way."""
+    if Home(home.stolen).is_made:
+        note(f"`recover --stolen` has left a home with private keys in {home.stolen}: delete it unless you run it")
+
+
 def _print_next_steps(home: Home) -> None:
     """Say what a new home needs so that homes elsewhere reach it, unless its owner named an address; then what to type
     next."""
+    note_stolen_home(home)
     network = home.config().network
     if network.open_ports:
         say("While its coordinator runs, the router opens ports for other homes, if it can.")

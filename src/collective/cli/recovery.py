@@ -13,20 +13,20 @@ import click
 from collective.admission.key_backup import open_backup
 from collective.catalog import Reader
 from collective.catalog.key_backups import key_backup
-from collective.cli.arguments import current_folder, current_home
+from collective.cli.arguments import current_folder, current_home, note_unused
 from collective.cli.calls import call, read_status
-from collective.cli.founding import endpoint_option, next_start, open_ports_option, reachability
+from collective.cli.founding import endpoint_option, next_start, note_stolen_home, open_ports_option, reachability
 from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import ask, confirmed, json_option, note, print_result, say
 from collective.core.address import member_identity, validate_label
-from collective.core.errors import Corrupt, NotFound, Refused
+from collective.core.errors import Conflict, Corrupt, NotFound, Refused
 from collective.core.whole_files import text_or_empty
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
 from collective.daemon.recovering import OTHER_LIST_HINT, recover_home
 from collective.daemon.runtime import SystemClock, run
-from collective.daemon.succeeding import succeed
+from collective.daemon.succeeding import ANOTHER_NAME, succeed
 from collective.identity import ensure_private_directory
 from collective.identity.recovery_words import (
     WORD_COUNT,
@@ -173,10 +173,12 @@ def recover(
     home = current_home()
     reach = reachability(endpoints, open_ports)
     if not stolen:
+        note_unused("without --stolen; `coordinator` takes it", without=without)
         config_before = text_or_empty(home.config_path)
         domain = _recover(home, code, places, reach)
         if (endpoints or open_ports) and config_before == text_or_empty(home.config_path):
             note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
+        note_stolen_home(home)
         say(f"This home is {member_identity(domain)} again.")
         say(next_start(home))
         say("If its disk or bucket survived, add --storage-path with it: files with one copy come back only so.")
@@ -191,7 +193,7 @@ def recover(
     if not Home(home.stolen).is_made:
         home.check_unused()
         ensure_private_directory(home.path)
-        _recover(Home(home.stolen), code, places, Reachability(endpoints=[]))
+        _recover(Home(home.stolen), code, places, Reachability(endpoints=[]), name)
     old, new = run(succeed(home, name, reach, without, SystemClock(), waiting))
     say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} owned.")
     say("Rights that friends granted to the old name do not come along: ask for them again.")
@@ -202,10 +204,13 @@ def recover(
     print_result({"member": new, "in_place_of": old, "home": str(home.path)})
 
 
-def _recover(home: Home, typed: str, places: Sequence[str], reach: Reachability) -> str:
+def _recover(home: Home, typed: str, places: Sequence[str], reach: Reachability, successor: str = "") -> str:
     home.check_unused(recovering=True)
     code = find_code(*read_code(typed, places), "recovery", asks=sys.stdin.isatty())
     lost, friend = code.offer.terms.recovery, member_identity(code.offer.terms.inviter)
+    taken = f"{successor}.{code.offer.terms.federation_domain}"
+    if taken in (lost.member_domain, code.offer.terms.inviter):  # others are not known before the code is used
+        raise Conflict(f"the name {member_identity(taken)} is taken", f"{ANOTHER_NAME}; the code is still unused")
     say(f"{friend} helps to bring the home of {member_identity(lost.member_domain)} back.", err=True)
     return run(recover_home(home, code, _ask_words(lost.words_key), reach, SystemClock()))
 

@@ -222,8 +222,9 @@ class HomeFolder:
         if not self.is_made:
             hint = "make one with `collective federation init`, `federation join` or `recover`, or name it with --home"
             hint += "; if there was one, mount its disk instead"
-            if HomeFolder(self.stolen).is_made:
-                hint = "`collective recover --stolen` is not finished here: type the same line again"
+            if (old := HomeFolder(self.stolen)).is_made:
+                hint = "`collective recover --stolen` is not finished here: repeat it, unless it was refused for good;"
+                hint += f" then the old home runs with: {old.command_line} coordinator --federation"
             elif self.joining.exists():
                 raise Misconfigured(
                     f"{self.path} has not finished joining: its request waits for the home that admits members",

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 
 from collective.core.address import member_identity
 from collective.core.clock import Clock
-from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.errors import Conflict, NotFound, Refused, Unreachable
 from collective.daemon.child_processes import start_process, stop_process
 from collective.daemon.commands.control import open_control
 from collective.daemon.coordinator_calls import CoordinatorCalls
@@ -31,6 +31,7 @@ from collective.wire import admission_pb2, control_pb2
 
 POLL_SECONDS = 1.0
 SPREAD_SECONDS = 60.0  # that an invite may take to another home
+ANOTHER_NAME = "type the same line with another name after --stolen"
 
 
 async def succeed(
@@ -50,6 +51,8 @@ async def succeed(
     """
     old = Home(home.stolen)
     domain = old.config().federation.member_domain
+    if home.is_made and home.config().federation.member_domain == domain:  # by a plain `recover`: it is no successor
+        home.check_unused()
     gone = [word for member in without for word in ("--without", member)]
     quiet = ("--listen", "127.0.0.1:0", "--lane", "127.0.0.1:0", "--http", "none")
     log = old.path / "coordinator.log"
@@ -104,6 +107,8 @@ async def _hand_over(old: Home, control: CoordinatorCalls, successor: str) -> ad
     """The successor's invite. Raises: Conflict (a taken name), Refused, saying how the files can be fetched."""
     try:
         return await control.call(admission_pb2.HandOverRequest(successor=successor), admission_pb2.CreateInviteReply)
+    except Conflict as error:
+        raise Conflict(f"the name {successor} is taken", f"{ANOTHER_NAME}; it needs no new code") from error
     except Refused as error:
         runs = f"{old.command_line} coordinator --federation"
         raise Refused(error.message, f"{error.hint}. The old home is recovered, and runs with: {runs}") from error
