@@ -58,6 +58,9 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
     wait_for(lambda: bob.run("ping", "alice").code != 0, "bob to be refused", SECONDS)
     assert "was removed from the federation" in bob.run("ping", "alice").err
     assert "was removed from the federation" in bob.run("federation", "take-over").err
+    wait_for(lambda: "this home was removed" in bob.run("status").out, "bob's status to say so")
+    assert "this home was removed" in bob.run("federation", "invite", "create").err
+    assert "ports" not in {check["subject"] for check in bob.run("doctor", "--json").json["checks"]}
     noted = {(row["event"], row.get("path")) for row in alice.ok("audit", "--member", "bob", "--json").json["entries"]}
     assert noted >= {("GrantRights", "/media"), ("file.opened", "/media/letter"), ("RemoveMember", None)}
     assert ("member.admitted", None) in noted

@@ -17,6 +17,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
+from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
 from collective.net.rpc.calls import UNKNOWN_NAME
 from collective.net.tls import NO_DNS_ANSWER, STALL_HINT, STALLS
@@ -65,13 +66,17 @@ def _run_checks(home: Home) -> list[Check]:
         return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
     own = f"{EMBEDDED_NODE}@"  # the disks of the other nodes are on other machines
     disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and node["address"].startswith(own)]
+    network = [
+        *_router(reach),
+        *_ports(reach, paths, any_peers=bool(document["peers"])),
+        *_other_ports(reach, home.listening() if document["peers"] else ()),
+    ]
+    is_shut_out = any(finding["kind"] in SHUT_OUT for finding in document["findings"])  # no open port mends that
     return [
         Check("coordinator", "ok", f"{document['address']} is running"),
         *check_machine(home, disks, clock.wall()),
         *_clocks(reach.answers),
-        *_router(reach),
-        *_ports(reach, paths, any_peers=bool(document["peers"])),
-        *_other_ports(reach, home.listening() if document["peers"] else ()),
+        *(check for check in network if check.state == "ok" or not is_shut_out),
         *_failed_dials(paths),
         *(
             Check("health", finding["severity"], finding["message"], finding["mend"])

@@ -41,6 +41,7 @@ HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
 REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 UNREGISTERED = "has not answered since the coordinator started"
+SHUT_OUT = ("removed", "replaced")  # kinds of findings: other homes refuse this one
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from google.protobuf.message import Message
+
 from collective.admission import (
     AdmittingHome,
     DeputyService,
@@ -17,16 +19,17 @@ from collective.admission import (
     RecoveryService,
     RemovalService,
 )
-from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
 from collective.daemon.audit_log import AuditLog
 from collective.daemon.auditor import AuditedObserver
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
+from collective.health.component_findings import SHUT_OUT, peer_findings
 from collective.mount.journal.directory import unreadable_notes
 from collective.net.calls import ADMIT, PING
-from collective.net.methods import Handler
+from collective.net.methods import Caller, Handler
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.sync import EntryTaker
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
@@ -90,10 +93,19 @@ class Membership:
             lambda: unreadable_notes(context.home.mounts),
             inbound.dependants,
         )
+
+        async def create_invite(caller: Caller, request: admission_pb2.CreateInviteRequest) -> Message:
+            peers = gossip.states(with_lag=False)
+            if not any(peer.connected for peer in peers.values()):  # else one lying member could stop invites
+                for finding in peer_findings(catalog.reader, peers, set()):
+                    if finding.kind in SHUT_OUT:
+                        raise Refused(finding.message, finding.mend)
+            return await invites.create(caller, request)
+
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,
             "Bundle": admission.bundle,
-            "CreateInvite": invites.create,
+            "CreateInvite": create_invite,
             "CreateToken": enrolment.create,
             "ListInvites": invites.list,
             "RevokeInvite": invites.revoke,
