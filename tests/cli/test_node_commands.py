@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from collective.cli import enroll, storage
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, Unreachable
 from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import unregistered_findings
 from collective.wire import admission_pb2, control_pb2
@@ -41,7 +41,7 @@ def test_a_node_that_is_away_since_the_start_is_listed(part: str, report: dict[s
 def test_no_node_is_denied_while_the_coordinator_is_stopped(report: dict[str, Any]) -> None:
     report["running"] = False
     error = CliRunner().invoke(storage.remove, ["node-02"]).exception
-    assert isinstance(error, NotFound)
+    assert isinstance(error, Unreachable)
     assert "the coordinator is not running" in error.message
 
 

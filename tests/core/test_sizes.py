@@ -29,7 +29,7 @@ def test_what_is_no_duration(text: str) -> None:
     """Refused with how it is written: a number alone could be anything."""
     with pytest.raises(Misconfigured, match="not a duration") as caught:
         parse_duration(text)
-    assert "30s" in caught.value.hint
+    assert "90s" in caught.value.hint
 
 
 @pytest.mark.parametrize(

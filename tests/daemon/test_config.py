@@ -224,7 +224,7 @@ def test_a_file_saved_by_notepad(file: Path, encoding: str) -> None:
         ('{"coordinator": {"storage_capacity": true}}', "true is not possible", ""),
         ('{"coordinator": {"storage_path": "$HOME/disk"}}', "not a path", "~/disk1"),
         ('{"federation": {"domain": "nodots"}}', "dot", "write it as nodots.collective"),
-        ('{"federation": {"gossip_interval": "30"}}', "'30' is not a duration", "30s"),
+        ('{"federation": {"gossip_interval": "30"}}', "'30' is not a duration", "90s"),
         ('{"federation": {"enable_gossip": "perhaps"}}', "neither true nor false", "one of them"),
         ('{"federation": []}', "not a group of keys", "{ }"),
         ('{"network": {"endpoints": [{"type": "carrier-pigeon", "address": "x:1"}]}}', "network.endpoints", "lan"),

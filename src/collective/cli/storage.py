@@ -19,7 +19,7 @@ from collective.cli.report_text import (
     returning_lines,
     transfer_line,
 )
-from collective.core.errors import NotFound, Refused
+from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
@@ -75,7 +75,7 @@ def remove(name: str) -> None:
     home = current_folder()
     report = ask_report(home)
     if not report["running"]:
-        raise NotFound(NODES_UNKNOWN, f"start it: {home.start_line}")
+        raise Unreachable(NODES_UNKNOWN, f"start it: {home.start_line}")
     if name in _unregistered(report):
         raise NotFound(f"{name} {UNREGISTERED}", f"start it; if its disk is gone: collective enroll revoke {name}")
     node = next((node for node in report["nodes"] if node["address"].partition("@")[0] == name), None)

@@ -78,7 +78,7 @@ def parse_duration(text: str) -> float:
     """Seconds in `30s`, `7 days`, `1h30m`. Raises: Misconfigured."""
     parts = [(number, unit.lower()) for number, unit in _DURATION.findall(text)]
     if not parts or _DURATION.sub("", text) or any(unit not in _SECONDS for _, unit in parts):
-        raise Misconfigured(f"{text!r} is not a duration", "write it as 30s, 15m, 24h or 7d")
+        raise Misconfigured(f"{text!r} is not a duration", "write it as 90s, 15m, 24h or 7d")
     return _below_limit(sum(float(number) * _SECONDS[unit] for number, unit in parts), text)
 
 
