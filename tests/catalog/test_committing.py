@@ -248,6 +248,34 @@ def test_a_file_that_is_gone_comes_back_under_a_conflict_name(bench: Bench) -> N
     assert list_conflicts(bench.alice.writer)[0].wanted == b"a/b/new"
 
 
+def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
+    """As `rsync --link-dest` and Sonarr make them. Later changes still name the removed file."""
+    made = bench.make(b"download", writer=ALICE, mode=0o100600, data=b"film")
+    old = made.create.inode
+    bench.commit(made, bench.remove(1, b"download", old, writer=ALICE), writer=ALICE)
+
+    def link(name: bytes) -> feed_pb2.TreeOperation:
+        return bench.change(link=feed_pb2.Link(inode=old, parent=1, name=name))
+
+    assert words(bench.commit(link(b"asked"), compare_and_set=True)) == ["MISSED"]
+    assert words(bench.commit(link(b"film.partial"), link(b"second"), link(b"third"))) == ["APPLIED"] * 3
+    later = bench.move(old, (1, b"film.partial"), (1, b"film")), bench.remove(1, b"third", old)
+    assert words(bench.commit(*later, bench.remove(1, b"download", old))) == ["APPLIED", "APPLIED", "REFUSED"]
+    assert bench.tree() == {b"film": b"film", b"second": b"film"}
+    node = bench.alice.reader.tree.resolve(b"/media/film")
+    assert (node.link_count, node.mode) == (2, 0o100600)
+
+
+def test_a_link_brings_no_removed_file_back_for_a_writer_who_may_not_read(bench: Bench) -> None:
+    made = bench.make(b"secret", writer=ALICE, data=b"secret")
+    bench.commit(made, bench.remove(1, b"secret", made.create.inode, writer=ALICE), writer=ALICE)
+    datastores.grant(bench.alice.writer, b"/media", [feed_pb2.WRITE], "carol@media.collective")
+    carol = "carol.media.collective"
+    link = bench.change(carol, link=feed_pb2.Link(inode=made.create.inode, parent=1, name=b"mine"))
+    assert words(bench.commit(link, writer=carol)) == ["REFUSED"]
+    assert not bench.tree()
+
+
 def test_within_one_batch_the_earlier_changes_count(bench: Bench) -> None:
     """A folder removed by the same batch is gone for what follows; a name freed by it is free."""
     folder = bench.make(b"d", mode=FOLDER)

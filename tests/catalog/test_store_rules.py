@@ -50,10 +50,10 @@ class Bob:
     def unlink(self, name: bytes) -> int:
         return self.hand_in(unlink=feed_pb2.Unlink(parent=1, name=name, inode=self.number(b"/safe/" + name)))
 
-    def rename(self, name: bytes, new_name: bytes) -> int:
+    def rename(self, name: bytes, new_name: bytes, made_ns: int = 0) -> int:
         number = self.number(b"/safe/" + name)
         change = feed_pb2.Rename(inode=number, from_parent=1, from_name=name, to_parent=1, to_name=new_name)
-        return self.hand_in(rename=change)
+        return self.hand_in(rename=change, time_nanoseconds=made_ns)
 
     def label(self, path: bytes, value: bytes, name: bytes = b"user.note") -> int:
         return self.hand_in(set_xattr=feed_pb2.SetXattr(inode=self.number(path), name=name, value=value))
@@ -115,6 +115,20 @@ def test_a_file_of_an_append_only_datastore_stays_until_its_time_is_over(federat
     remove(alice, b"/safe/other")
     with pytest.raises(Refused, match="append-only"):
         remove(alice, b"/safe/later")
+
+
+@pytest.mark.parametrize("name", [b"0a1b-tmp-2094", b"p0a.f.tmp.7c1e", b"a.mkv.9f3a11c2.partial", b".a.mkv.Xy12Zq"])
+def test_a_rename_that_was_made_in_time_may_arrive_late(federation: TestFederation, name: bytes) -> None:
+    """The names of restic, kopia, rclone and rsync. No other file is renamed by claiming an early time."""
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    bob = Bob(federation, alice)
+    assert bob.make(name, 10) == bob.make(b"0a1b", 10) == 0
+    put(alice, b"/safe/hers.tmp", b"hers")
+    made_ns = int(federation.clock.wall() * 1e9)
+    federation.clock.advance(3600)
+    assert bob.rename(b"0a1b", b"junk", made_ns) == bob.rename(b"hers.tmp", b"junk", made_ns) == errno.EPERM
+    assert bob.rename(name, b"whole", made_ns + 3600 * 10**9) == errno.EPERM
+    assert bob.rename(name, b"whole", made_ns) == 0
 
 
 def test_what_programs_write_beside_takes_its_name(federation: TestFederation) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
-_QUOTED = re.compile(r"""(?<!\w)(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
+_QUOTED = re.compile(r"""(?<![\w\\])(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
 _MAY_BE_SECRET = re.compile(r"://|:[^:]*@")  # a URL, whose path may be a topic or key, or USER:PASSWORD@HOST
 
 

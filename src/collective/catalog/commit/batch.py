@@ -26,6 +26,7 @@ from collective.catalog.commit.preconditions import (
     NOTHING_RESERVED,
     CommitView,
     ReservedNames,
+    Violation,
     content_of,
     find_obstacle,
     find_reservation,
@@ -226,6 +227,10 @@ class Batch:
                 continue
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
+            is_orphan = obstacle.violation is Violation.INODE_GONE and operation.HasField("link")
+            if is_orphan and may_read and not attempt and self._resolver.copy_for_link(operation):
+                self._read_versions([operation.create.content.version_id])
+                continue
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)

@@ -4,6 +4,7 @@
     content changed meanwhile               the new content becomes a file beside it
     file gone                               created again at its place, under a conflict name
     file or folder that is not known        (an older database) the same at the top, a file as `nameless 17`
+    link to a removed file                  a new file under the link's name, with the content that the trash has
     stale removal or move                   refused, with the reason
 
 A conflict name is `name (conflict bob 2026-11-22 1f3a).ext`: the writer's member, the day, the start of the
@@ -16,8 +17,18 @@ import stat
 from dataclasses import dataclass
 
 from collective.catalog.commit.inode_numbers import take_some
-from collective.catalog.commit.preconditions import CommitView, Obstacle, Violation, new_name, token_of
+from collective.catalog.commit.preconditions import (
+    CommitView,
+    Obstacle,
+    Violation,
+    new_name,
+    number_fields,
+    numbers_of,
+    token_of,
+)
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import earlier_content, is_damaged
+from collective.catalog.tree.inode_tables import is_removed_folder
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
@@ -100,22 +111,23 @@ class ConflictResolver:
                 for one in expected:
                     one.inode = number
                 return True
-            case "set_attributes" | "set_xattr" | "link" as kind:
-                change_of_inode = getattr(operation, kind)
-                number = self._inode_redirect(change_of_inode.inode, b"")
-                if number is None:
-                    return False
-                change_of_inode.inode = number
-                return True
             case _:
-                return False
+                to = None
         if to is None:
-            return False
+            return self._follow_recreated(operation)
         # expected links named the old place; the inode still has to stand at the new one
         contents = [one for one in operation.expectations if one.HasField("content")]
         del operation.expectations[:]
         operation.expectations.extend(contents)
         return True
+
+    def _follow_recreated(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Name the copies of removed files in their place; whether there are any."""
+        copies = {number: self._inode_redirect(number, b"") for number in {*numbers_of(operation)} - {0}}
+        for part, field in number_fields(operation):
+            if number := copies.get(getattr(part, field)):
+                setattr(part, field, number)
+        return any(copies.values())
 
     def _name_redirect(self, parent: int, name: bytes, inode: int) -> tuple[int, bytes] | None:
         place = self._writer.database.row(
@@ -193,6 +205,34 @@ class ConflictResolver:
             place = self._view.tables.last_place(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
             return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
         return None
+
+    def copy_for_link(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Turn a link to a removed file into the creation of its copy, if its content is still kept. The writer's
+        program may have removed other names since, or count on a backup that links to an earlier one."""
+        link = operation.link
+        query = "SELECT content, mtime_ns FROM history WHERE store = ? AND inode = ? AND removed ORDER BY change DESC"
+        row = self._writer.database.row(query, self._view.store.store_number, link.inode)
+        if row is None or is_removed_folder(row[0]) or is_damaged(content := earlier_content(row[0])):
+            return False
+        (number,) = take_some(self._writer, self._view.store.feed_id, 1)
+        self._add_inode_redirect(link.inode, b"", number)
+        was = content.removed
+        copy = feed_pb2.Create(
+            parent=link.parent,
+            name=link.name,
+            inode=number,
+            mode=was.mode or stat.S_IFREG | 0o644,
+            uid=was.uid,
+            gid=was.gid,
+            mtime_nanoseconds=row[1],
+            symlink_target=was.symlink_target,
+            content=content,
+        )
+        copy.content.ClearField("removed")
+        copy.content.ClearField("inline_crc32")
+        operation.create.CopyFrom(copy)
+        del operation.expectations[:]
+        return True
 
     def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
         """Move the target of a create, link or rename to a conflict name in the nearest existing folder."""

@@ -18,10 +18,12 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import member_of
 from collective.catalog.queries.space_used import count_used, note_overwritten
 from collective.catalog.state.kept_files import (
+    YOUNG_SECONDS,
     KeptFiles,
     has_housekeeping_name,
     is_housekeeping,
     is_lock_folder,
+    is_temporary,
     refusal,
 )
 from collective.catalog.tree.operations import RENAME_EXCHANGE, InodeRow
@@ -154,7 +156,7 @@ class AppendOnly:
                 link = operation.link
                 return self._may_get_name(self._view.existing(link.inode), None, (link.parent, link.name))
             case "rename":
-                return self._allows_rename(operation.rename)
+                return self._allows_rename(operation.rename, operation.time_nanoseconds)
             case "set_content":
                 node = self._view.existing(operation.set_content.inode)
                 place = self._view.place(operation.set_content.inode)
@@ -175,7 +177,7 @@ class AppendOnly:
         elif operation.HasField("set_content"):
             self._written[operation.set_content.inode] = not operation.set_content.provisional
 
-    def _allows_rename(self, change: feed_pb2.Rename) -> bool:
+    def _allows_rename(self, change: feed_pb2.Rename, made_ns: int) -> bool:
         moved = self._view.existing(change.inode)
         old, new = (change.from_parent, change.from_name), (change.to_parent, change.to_name)
         if old == new:  # asks whether it may be replaced: `Planner.begin_replacing`
@@ -187,7 +189,14 @@ class AppendOnly:
                     return False
             elif not self._may_remove(existing, new):
                 return False
-        return self._may_move(moved, old) and self._may_get_name(moved, old, new)
+        may_move = self._may_move(moved, old) or self._was_in_time(moved, old[1], made_ns)
+        return may_move and self._may_get_name(moved, old, new)
+
+    def _was_in_time(self, node: InodeRow, name: bytes, made_ns: int) -> bool:
+        """Whether a rename was made while its file was young, and only arrives late. The writer may lie about the time,
+        so that counts only for its own files with temporary names."""
+        is_prompt = abs(made_ns - node.ctime_ns) < YOUNG_SECONDS * 1e9
+        return is_prompt and node.creator == self._domain and not node.is_directory and is_temporary(name)
 
     def _may_remove(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         """Whether a name may be taken away: not the last one of a file that is kept."""

@@ -24,6 +24,7 @@ _BORG = re.compile(
     rb"\.?(lock\.roster|nonce|(index|hints|integrity)\.\d+)"
     rb"((-[a-z0-9_]+)?\.tmp|\.[A-Za-z0-9]{6}|\.[A-Za-z0-9]{8}\.partial)?"  # on the way: borg's, rsync's, rclone's
 )
+_TEMPORARY = re.compile(rb".+[-.](tmp|part|partial)([-.].*)?|\..+\.[A-Za-z0-9]{6}", re.DOTALL)  # the second: rsync's
 _LOCK_FOLDERS = (b"locks", b"lock.exclusive")  # restic's, borg's
 
 
@@ -110,6 +111,11 @@ def is_housekeeping(
 def has_housekeeping_name(place: tuple[int, bytes], place_of: Callable[[int], tuple[int, bytes] | None]) -> bool:
     """Whether (folder, name) would be one of them if a repository were there."""
     return _repository(place, place_of) is not None
+
+
+def is_temporary(name: bytes) -> bool:
+    """Whether programs write under such a name, and rename the file when it is complete."""
+    return _TEMPORARY.fullmatch(name) is not None
 
 
 def is_lock_folder(name: bytes) -> bool:
