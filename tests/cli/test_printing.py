@@ -178,3 +178,12 @@ def test_a_command_works_with_closed_standard_streams(tmp_path: Path) -> None:
     main(["--home", str(tmp_path / "home"), "federation", "init", "--domain", "media.collective", "--member", "alice"])
     words = [sys.executable, "-m", "collective.cli.main", "--home", tmp_path / "home", "status"]
     subprocess.run(["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *words], check=True)
+
+
+@pytest.mark.long
+def test_ctrl_c_during_the_first_imports_ends_quietly(tmp_path: Path) -> None:
+    (tmp_path / "click.py").write_text("raise KeyboardInterrupt")  # found first, in the working directory
+    words = [sys.executable, "-m", "collective.cli.main", "status"]
+    environment = os.environ | {"PYTHONPATH": str(COMMANDS.parents[1])}
+    done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (130, b"")
