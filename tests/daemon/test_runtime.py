@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -104,3 +107,22 @@ print(run(main()))
 def test_a_process_works_and_stops_at_the_thread_limit() -> None:
     command = [sys.executable, "-c", AT_THE_THREAD_LIMIT]
     assert subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout == "[0, 1, 2, 3]\n"
+
+
+LOGGING = """
+import logging, pathlib, sys
+from collective.daemon.runtime import LogObserver, logging_failure
+
+with logging_failure(home := pathlib.Path(sys.argv[1]), "node"):
+    LogObserver(sys.stderr, kept=home / "node.log").info("node.started")
+    logging.error("as asyncio does in the event loop")
+"""
+
+
+@pytest.mark.long
+def test_a_full_pipe_at_stderr_holds_up_neither_work_nor_log_nor_exit(tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
+        pipe.write(bytes(fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)))
+        subprocess.run([sys.executable, "-c", LOGGING, tmp_path], stderr=pipe, timeout=20, check=True)
+    assert "node.started" in (tmp_path / "node.log").read_text()

@@ -25,7 +25,7 @@ from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
 from collective.daemon.log_files import TIME_FORMAT, LogFile, LogLine
 from collective.daemon.service_manager import feed_watchdog, notify_service_manager
-from collective.daemon.write_behind import LOG_WRITES
+from collective.daemon.write_behind import LOG_WRITES, queue_stderr
 from collective.net.event_loop import EventLoop
 
 RUN_MODULE = (sys.executable, "-P", "-m")  # -P: import nothing from the working directory
@@ -79,7 +79,9 @@ class LogObserver(Observer):
 
 @contextlib.contextmanager
 def logging_failure(home: Path, process: str) -> Iterator[None]:
-    """Log the error that ends a process: the command prints it to stderr, which `collective logs` may not see."""
+    """Queue what a long-lived process writes to stderr, and log the error that ends it: the command prints that to
+    stderr, which `collective logs` may not see."""
+    queue_stderr()
     try:
         yield
     except Exception as error:

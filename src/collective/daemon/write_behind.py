@@ -7,12 +7,15 @@ process. During a stall writes queue in memory, in order. A process that exits i
 from __future__ import annotations
 
 import atexit
+import io
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import wait
 from functools import partial
+from typing import Any
 
 from collective.core.disk_threads import DiskThreads
 
@@ -24,13 +27,13 @@ MAX_WAIT_SECONDS = 60.0
 class WriteBehind:
     """One queue with its thread. Thread-safe."""
 
-    def __init__(self, *, drops_when_full: bool = False) -> None:
+    def __init__(self, *, drops_when_full: bool = False, exit_seconds: float = MAX_WAIT_SECONDS) -> None:
         self._drops_when_full = drops_when_full
         self._unsaved: dict[str, Callable[[], object]] = {}  # by name, the last save if it failed
         self._thread = DiskThreads(1)
         self._lock = threading.RLock()  # the garbage collector may log in the middle of a call
         self._queued_at = deque[float]()  # of each unfinished write, in monotonic seconds
-        atexit.register(self.flush, MAX_WAIT_SECONDS)
+        atexit.register(self.flush, exit_seconds)
 
     def write(self, work: Callable[[], object]) -> None:
         """Raises: what `work` raises while the caller waits. A later failure is not reported."""
@@ -80,4 +83,17 @@ class WriteBehind:
 
 
 HOME_WRITES = WriteBehind()
-LOG_WRITES = WriteBehind(drops_when_full=True)  # apart, since stderr may stall while the home's disk works
+STDERR_WRITES = WriteBehind(drops_when_full=True, exit_seconds=1.0)  # nobody may ever read them; flushed after the next
+LOG_WRITES = WriteBehind(drops_when_full=True)
+
+
+class _QueuedFile(io.FileIO):
+    def write(self, data: Any) -> int:
+        STDERR_WRITES.write(partial(super().write, bytes(data)))
+        return len(data)
+
+
+def queue_stderr() -> None:
+    """From now on a full pipe or a paused terminal at `sys.stderr` holds up neither a writer nor the exit."""
+    if (old := sys.__stderr__) and old is sys.stderr and not old.seekable():
+        sys.stderr = io.TextIOWrapper(_QueuedFile(2, "w", closefd=False), old.encoding, old.errors, line_buffering=True)
