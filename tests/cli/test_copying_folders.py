@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shlex
 import stat
 import struct
 import subprocess
@@ -29,7 +30,7 @@ from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
-from collective.core.errors import Misconfigured, Refused
+from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, source_removal
 from collective.daemon.home import Home
@@ -1230,3 +1231,21 @@ def test_files_whose_attributes_cannot_be_listed_are_copied_but_not_moved(
     assert library.run("ls", "/media/in").stdout.split() == ["song"]
     assert "cannot read" in library.run("put", "--move", source, "/media/in", fails=True).stderr
     assert (source / "song").exists()
+
+
+@pytest.mark.parametrize(("destination", "copy"), [("/media/a b", "/media/a b"), ("/media/old", "/media/old/in")])
+def test_an_interrupted_cp_names_the_command_that_completes_it(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch, destination: str, copy: str
+) -> None:
+    subprocess.run("mkdir -p a/b c; touch a/1 a/b/2 c/3; ln -s a link", shell=True, cwd=source, check=True)
+    library.run("put", source, "/media/in")
+    library.run("mkdir", "/media/old")
+    with monkeypatch.context() as patch:
+        patch.setattr(path_changes, "OPERATIONS_AT_ONCE", 5)
+        patch.setattr(path_changes.PathChangeService, "_apply_outcomes", Mock(side_effect=Unreachable("it ended")))
+        said = library.run("cp", "-r", "/media/in", destination, fails=True).stderr
+    whole = library.run("ls", "-R", "/media/in").stdout
+    assert "" != library.run("ls", "-R", copy).stdout != whole
+    for _ in range(2):
+        library.run(*shlex.split(said.partition(str(library.home))[2]))
+        assert library.run("ls", "-R", copy).stdout == whole

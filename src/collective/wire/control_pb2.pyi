@@ -1942,16 +1942,22 @@ Global___MakeDirectory: _TypeAlias = MakeDirectory  # noqa: Y015
 
 @_typing.final
 class CopyPath(_message.Message):
+    """Within one DataStore. `resume`: `destination` is the copy itself, and gets what it lacks of a folder. It is sent without
+    `recursive`, so that a coordinator that does not know it refuses.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SOURCE_FIELD_NUMBER: _builtins.int
     DESTINATION_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     RECURSIVE_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
     source: _builtins.bytes
     destination: _builtins.bytes
     owner: _builtins.str
     recursive: _builtins.bool
+    resume: _builtins.bool
     def __init__(
         self,
         *,
@@ -1959,10 +1965,11 @@ class CopyPath(_message.Message):
         destination: _builtins.bytes = ...,
         owner: _builtins.str = ...,
         recursive: _builtins.bool = ...,
+        resume: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "owner", b"owner", "recursive", b"recursive", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "owner", b"owner", "recursive", b"recursive", "resume", b"resume", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -106,23 +106,34 @@ def plan_copy(plan: Planner, names: list[bytes], request: control_pb2.CopyPath) 
     """
     _, source, to_names = _both_ends(plan, names, request)
     to_parent, to_name, existing = plan.destination(to_names, names[-1])
-    if source.is_directory and not request.recursive:
+    if request.resume and to_names:
+        to_parent, to_name = plan.directory(to_names[:-1], make=False), to_names[-1]
+        existing = plan.child(to_parent, to_name)
+    if source.is_directory and not (request.recursive or request.resume):
         raise Refused(f"{shown_path(request.source)} is a folder", "copy it with cp -r")
     plan.not_inside(source, to_parent)
-    if existing is None:
-        number = copy_node(plan, source, to_parent, to_name)
-        folders = [(source, number)] if source.is_directory else []
+    folders: list[tuple[Node, int, bool]] = []  # with its copy, and whether that was there before
+
+    def copy(node: Node, parent: int, name: bytes, there: Node | None) -> None:
+        if there is not None:
+            plan.same_store(name, there)
+            if there.is_directory != node.is_directory:
+                raise _taken(plan, there)
+        number = copy_node(plan, node, parent, name) if there is None else there.number
+        if node.is_directory:
+            folders.append((node, number, there is not None))
+
+    if existing is not None and existing.number == source.number:
+        raise Conflict("source and destination are one file", "choose another name")
+    if existing is None or request.resume:
+        copy(source, to_parent, to_name, existing)
         while folders:
-            folder, copy = folders.pop()
+            folder, parent, was_there = folders.pop()
             for page in plan.pages(folder):
                 yield
                 with plan.writer.database.change():
-                    for child_name, child in page:
-                        number = copy_node(plan, child, copy, child_name)
-                        if child.is_directory:
-                            folders.append((child, number))
-    elif existing.number == source.number:
-        raise Conflict("source and destination are one file", "choose another name")
+                    for name, child in page:
+                        copy(child, parent, name, plan.child(parent, name) if was_there else None)
     elif stat.S_ISREG(existing.mode) and stat.S_ISREG(source.mode):
         plan.set_content(existing, plan.tree.content(source).to_content(), source.mtime_ns)
     else:
