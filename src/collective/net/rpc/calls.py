@@ -13,6 +13,7 @@ from collective.core.errors import CollectiveError, Full, Refused, Unreachable, 
 from collective.core.sizes import MIB
 from collective.core.versions import CONTROL
 from collective.net.decoding import decoded
+from collective.net.rpc.quiet_threads import check_threads
 
 Reply = TypeVar("Reply", bound=Message)
 # A CompleteCopy of a 4 TB film carries 1,000 pages of each kind, 35 MB; what is larger is cut by its writer.
@@ -64,6 +65,7 @@ class LocalChannel:
     """Calls to the coordinator of this home over its Unix socket."""
 
     def __init__(self, address: str) -> None:
+        check_threads()
         options = (*OPTIONS, ("grpc.keepalive_time_ms", 1000))  # a command has no other, and soon ends
         self._channel = grpc.aio.insecure_channel(f"unix:{address}", options=options)
 

@@ -12,10 +12,14 @@ work_stealing_thread_pool.cc.
 from __future__ import annotations
 
 import ctypes
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 
 import grpc
+
+from collective.core.disk_threads import started_pool
 
 SLACK_SECONDS = 0.01  # of a process that soon closes its channels: the measurement below may come so much later
 SERVER_SLACK_SECONDS = 1.0  # of one that has a server as long as it runs: three times a second instead of seven
@@ -23,9 +27,19 @@ SERVERS_STOPPED = 4  # with a single server, 1 of 16 processes had not measured 
 _SET_TIMER_SLACK, _GET_TIMER_SLACK = 29, 30
 
 
+@cache
+def check_threads() -> None:
+    """Call it before gRPC starts its threads: where it cannot, it crashes the process. Raises: RuntimeError.
+
+    It starts a worker for each core, 4 to 16, and three more. Source: gRPC's posix_engine.cc.
+    """
+    started_pool(min(max(os.sysconf("SC_NPROCESSORS_CONF"), 4), 16) + 3, "check").shutdown()
+
+
 @contextmanager
 def quiet_threads(slack_seconds: float = SLACK_SECONDS) -> Iterator[None]:
     """Threads that are started inside, and by those, bundle their timeouts; the calling thread only while inside."""
+    check_threads()
     prctl = getattr(ctypes.CDLL(None), "prctl", None)
     if prctl is None:
         yield
@@ -51,6 +65,7 @@ async def settle_clock() -> None:
     """
     global _settled
     if not _settled:
+        check_threads()
         _settled = True
         for _ in range(SERVERS_STOPPED):
             server = grpc.aio.server()
