@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -152,6 +153,16 @@ def test_a_home_that_is_moved_away(federation: Federation, tmp_path: Path) -> No
     assert (tmp_path / "film").read_bytes() == Path(__file__).read_bytes()
 
 
+def grpc_slacks(pid: int) -> list[int]:
+    """The timer slack of each of gRPC's threads, in nanoseconds."""
+    slacks = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            if "event_engine" in (thread / "comm").read_text():
+                slacks.append(int(Path(f"/proc/{thread.name}/timerslack_ns").read_text()))
+    return slacks
+
+
 @pytest.mark.long
 def test_a_home_at_rest(federation: Federation, tmp_path: Path) -> None:
     """It lets the processor and the disk sleep: the coordinator's threads of gRPC, which look for work in vain many
@@ -159,15 +170,13 @@ def test_a_home_at_rest(federation: Federation, tmp_path: Path) -> None:
     alice = federation.found("alice")
     alice.start()
     coordinator = Path(f"/proc/{alice.coordinator.pid}")
-    engines = [one.name for one in (coordinator / "task").iterdir() if "event_engine" in (one / "comm").read_text()]
-    slacks = [int(Path(f"/proc/{thread}/timerslack_ns").read_text()) for thread in engines]
+    slacks = grpc_slacks(alice.coordinator.pid)
     assert slacks
     assert all(500_000_000 <= slack <= 1_000_000_000 for slack in slacks), "with more, deadlines end late"
     assert int((coordinator / "timerslack_ns").read_text()) < 1_000_000
     (tmp_path / "mnt").mkdir()
     alice.ok("mount", tmp_path / "mnt")
-    threads = Path(f"/proc/{alice.node_pid()}/task")
-    wait_for(lambda: not any("event_engine" in (one / "comm").read_text() for one in threads.iterdir()), "rest")
+    wait_for(lambda: not grpc_slacks(alice.node_pid()), "rest")
     (said,) = wait_for(lambda: list(alice.path.glob("mounts/journal-*/unsent.json")), "the mount's word")
     written, looks = said.stat().st_mtime_ns, []
 
