@@ -23,12 +23,14 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.entries.entry import build_entry
+from collective.catalog.invites import withdraw
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.requests.planners import PathChange
 from collective.catalog.rights import revoke
 from collective.core.errors import CollectiveError
 from collective.health.rollback_status import lost_changes_findings, returned_rights_findings
-from collective.wire import control_pb2, feed_pb2, submit_pb2
+from collective.identity.invite_code import new_invite
+from collective.wire import admission_pb2, control_pb2, feed_pb2, submit_pb2
 
 R, W, D = feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE
 BOB, BOBS = f"bob.{FEDERATION}", f"bob@{FEDERATION}"
@@ -415,3 +417,18 @@ def test_what_is_restored_or_copied_counts_like_what_is_sent(federation: TestFed
     assert bob.ask(control_pb2.RestoreRemoved(path=b"/media/gone")) == errno.EDQUOT
     limited(alice, append_only=True)
     assert bob.ask(control_pb2.RestoreVersion(path=b"/media/before")) == errno.EPERM
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_the_owner_is_told_of_a_home_that_joined_while_a_withdrawal_was_missing(
+    federation: TestFederation, alice: Catalog, has_joined: bool
+) -> None:
+    _, invite = new_invite(admission_pb2.InviteTerms(inviter=alice.own_domain, max_uses=1))
+    alice.writer.publish(invite)
+    alice, tail = lost_tail(federation, alice, lambda home: withdraw(home.writer, invite.id))
+    alice.database.execute("DELETE FROM meta WHERE key = 'rights_returned'")  # of the recovery itself
+    if has_joined:
+        used = feed_pb2.Redemption(invite_id=invite.id, inviter=alice.own_domain, member_domain=BOB, csr_hash=bytes(32))
+        alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(alice.own_domain), redemption=used)])
+    hand_back(federation, alice, *tail)
+    assert bool(list(returned_rights_findings(alice.reader, federation.clock.wall()))) == has_joined

@@ -178,6 +178,17 @@ def test_films_over_a_line_that_loses_large_packets(
     bob.ok("put", tmp_path / "film", "/bobs/film", "--level", "two")
 
 
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("nat", ["preserving", "random"])
+def test_homes_behind_routers_whose_line_begins_to_lose_large_packets(
+    federation: Federation, network: Network, tmp_path: Path, nat: str
+) -> None:
+    """Their reverse connections carry only small ones, and stay open."""
+    alice, bob = joined_by_carol(federation, network, nat, delay_ms=5)
+    network.drop_large_packets("bob", 1280)
+    read_film(bob, alice, tmp_path, "film")
+
+
 def joined_by_carol(federation: Federation, network: Network, nat: str, delay_ms: int = 0) -> tuple[Home, Home]:
     """alice, who lets bob read /media, and bob, both behind routers; only carol can be dialled."""
     carol = reachable(federation, network, "carol")

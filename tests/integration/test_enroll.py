@@ -280,8 +280,10 @@ def test_codes_end_when_they_or_an_administrators_machine_are_revoked(alice: Hom
     codes = {name: code_for(name) for name in ("by-name", "by-code", "kept")}
     alice.ok("enroll", "revoke", "by-name")
     alice.ok("federation", "invite", "revoke", codes["by-code"])
-    assert not alice.ok("enroll", "revoke", "tv").err
+    assert not alice.ok("enroll", "revoke", "tv@alice.media.collective").err
     assert [name for name, code in codes.items() if works(code)] == ["kept"]
+
+    assert "enroll revoke kept" in alice.run("federation", "invite", "revoke", codes["kept"]).err
 
     code_for("spare")
     assert "earlier code for spare is void" in alice.ok("enroll", "token", "--as", "spare").err

@@ -140,6 +140,20 @@ def test_new_words_say_where_only_the_old_ones_work(federation: Federation) -> N
     assert "keep the old list" in said[1]
 
 
+@pytest.mark.long
+def test_a_revocation_says_when_no_other_home_hears_of_it(federation: Federation) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media")
+    assert "old rights" not in alice.ok("datastore", "grant", "/media", "read", "bob@media.collective").err
+    bob.stop()
+    alice.stop()
+    assert "no other home is connected" in alice.ok("datastore", "revoke", "/media", "bob@media.collective").err
+
+
 def lose_alice(federation: Federation, tmp_path: Path) -> str:
     """She has /media/before, which bob reads; her recovery words."""
     bob, alice = federation.found("bob"), federation.join("alice")

@@ -251,7 +251,7 @@ async def test_a_timeout_cancels_the_other_side(park):
 
     _, port = await park.serve({WAIT: wait, ECHO: echo})
     connection = await park.connect(port)
-    with pytest.raises(Unreachable, match="did not answer within"):
+    with pytest.raises(Unreachable, match="did not answer in time"):
         await connection.call(WAIT, b"", timeout_seconds=0.05)
     await begun.wait()
     async with asyncio.timeout(5):
@@ -360,6 +360,16 @@ async def test_a_stopped_server_is_unreachable(park):
     assert park.connection_count(server) == 0
     with pytest.raises(Unreachable, match="nothing listens"):
         await park.connect(port)
+
+
+async def test_a_web_server_at_the_address_is_named_as_another_program(park):
+    def answer(reader, writer):
+        writer.write(b"HTTP/1.1 302 Found\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as portal:
+        with pytest.raises(Unreachable, match="another program answers there"):
+            await park.connect(portal.sockets[0].getsockname()[1])
 
 
 async def test_a_slow_reader_waits_alone(park):

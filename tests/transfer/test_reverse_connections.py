@@ -427,7 +427,7 @@ def test_no_answer_of_a_helper_breaks_its_reader(told: bytes) -> None:
 async def test_a_dial_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timeout has no text of its own."""
 
-    async def silent(host: str, port: int) -> socket.socket:
+    async def silent(host: str, port: int, small: bool) -> socket.socket:
         raise TimeoutError
 
     monkeypatch.setattr(reverse_client, "open_socket", silent)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from collective.admission.admitting_home import AdmittingHome, holds_root
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
-from collective.catalog.enrolments import open_codes, withdraw_codes
+from collective.catalog.enrolments import find_enrolment, open_codes, withdraw_codes
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
 from collective.catalog.models import path_text
 from collective.catalog.permissions import has_expired, rights_text
@@ -114,6 +114,10 @@ class InviteCommands:
         if name := open_codes(self.catalog.writer).get(request.id):
             await self.catalog.change(withdraw_codes, [request.id])
             return admission_pb2.RevokeInviteReply(notes=[f"it was the code for {name}"])
+        if (code := find_enrolment(self.catalog.reader, request.id)) is not None:
+            if code.guests and (name := code.terms.component.name):
+                raise Conflict(f"{name} has enrolled with this code", f"shut it out: collective enroll revoke {name}")
+            raise Conflict(f"this code {'was used to recover a home' if code.guests else 'has expired'}")
         known = invites_of(self.catalog.reader, self.catalog.own_domain)
         matching = [one.invite.id for one in known if one.invite.id.startswith(request.id)]
         if len(matching) > 1:

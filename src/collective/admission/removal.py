@@ -75,6 +75,7 @@ class RemovalService:
         Misconfigured while the database is being recovered, since it may lack machines and files.
         """
         self.catalog.writer.check_rights_verified()
+        request.name = request.name.removesuffix(f"@{self.catalog.own_domain}")
         address = f"{request.name}@{self.catalog.own_domain}"
         is_node = self.nodes.is_node(address)
         machines = machine_keys(self.catalog.reader, self.home.identity_directory)
@@ -100,6 +101,7 @@ class RemovalService:
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
+        notes += await self.catalog.unsent_rights_notes() if key_hashes else []
         return control_pb2.RevokeMachineReply(certificate_stays=not key_hashes, notes=notes)
 
     def _left_by_admin(self, name: str, machines: Sequence[feed_pb2.MachineKey]) -> Iterator[str]:
@@ -107,7 +109,9 @@ class RemovalService:
         catalog, now_milliseconds = self.catalog, self.catalog.clock.wall() * 1000
         if codes := open_codes(catalog.writer):
             yield f"unused codes end with it, since it may have made them: for {', '.join(sorted(codes.values()))}"
-        made = ["grants (`collective audit`)"]
+        made = ["grants and settings (`collective datastore show PATH`)"]
+        if deputies := sorted(catalog.reader.root_state().deputies):
+            made.append(f"deputies ({', '.join(map(member_identity, deputies))})")
         if others := sorted({machine.name for machine in machines} - {name}):
             made.append(f"enrolled machines ({', '.join(others)})")
         if count := sum(

@@ -79,10 +79,15 @@ class Catalog:
             self.notifier.notify()
 
     async def unsent_rights_notes(self) -> list[str]:
-        """Sync this home's heads; if the disk refuses, return a note for the command that has changed rights."""
+        """Sync this home's heads. Returns a note for the command that has changed rights, if the disk refuses them or
+        no other home is there to hear of it."""
         await self.write(self.writer.keep_heads)
-        note = f"other homes go by the old rights while the disk of {self.own_domain} is full or fails"
-        return [note] if self.writer.head_failure is not None else []
+        if self.writer.head_failure is not None:
+            return [f"other homes go by the old rights while the disk of {self.own_domain} is full or fails"]
+        others = self.reader.active_members().keys() - {self.own_domain}
+        if others and others.isdisjoint(self.writer.member_responses.present_heads()):
+            return [f"no other home is connected to {self.own_domain}: they go by the old rights until one is"]
+        return []
 
     def close(self) -> None:
         """Close the database; later queries fail."""

@@ -58,6 +58,8 @@ def setup() -> None:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise Refused("recovery words are shown to a person only", "type this command in a terminal")
     with home.reading() as reader:
+        if reader.is_being_recovered():
+            raise Refused("no words can be made while the database is being recovered", "see: collective status")
         has_words = key_backup(reader, reader.own_domain) is not None
     if has_words:
         question = "This home has recovery words. New ones take their place at each home that hears of them. Go on?"
@@ -121,6 +123,8 @@ def check() -> None:
         backup = key_backup(reader, reader.own_domain)
         if backup is None:
             raise NotFound("this home has no recovery words yet", "make them: collective recovery setup")
+        if reader.is_being_recovered():
+            note("this home is being recovered, and a friend's home may know of a later list: keep every list so far")
         words_key = recovery_key(_ask_words(backup.words_key))
         try:
             open_backup(words_key, backup.encrypted, reader.own_domain)
@@ -182,6 +186,7 @@ def recover(
         say(f"This home is {member_identity(domain)} again.")
         say(next_start(home))
         say("If its disk or bucket survived, add --storage-path with it: files with one copy come back only so.")
+        say("What the lost home changed while no friend's home was connected is undone: repeat such revocations.")
         say("Names come back first. Films play from your friends' homes at once, while copies return to this one.")
         print_result({"member": domain, "home": str(home.path)})
         return

@@ -1,8 +1,8 @@
 """Opens TCP connections, with small packets on paths that lose large ones without saying so (RFC 2923, section 2.1).
 
 Such a path, often a VPN or a DS-Lite line, passes TCP's handshake and stalls in that of TLS. The maximum segment size
-that the caller announces binds both ends, so the other home needs no part in this. Small packets are not the rule,
-since TCP's rate on a lossy line is proportional to their size.
+that the caller announces binds both ends, so the other home needs no part in this. Small packets are the rule only
+where the caller does not see the handshake, or sends little: TCP's rate on a lossy line is proportional to their size.
 """
 
 from __future__ import annotations
@@ -31,10 +31,8 @@ Connected = TypeVar("Connected")
 _small_until = BoundedMap[str, float](MAX_HOSTS)  # by numeric address; the event loop's time
 
 
-def needs_small_packets(host: str | None = None) -> bool:
-    """Whether this process has lately reached a numeric address only with small packets; without one, any address."""
-    times = _small_until.values() if host is None else [_small_until.get(host, 0.0)]
-    return any(until > asyncio.get_running_loop().time() for until in times)
+def _needs_small_packets(host: str) -> bool:
+    return _small_until.get(host, 0.0) > asyncio.get_running_loop().time()
 
 
 def use_small_packets(unconnected: socket.socket) -> None:
@@ -47,7 +45,7 @@ async def open_socket(host: str, port: int, *, small: bool = False) -> socket.so
 
     def new_socket(address: AddrInfoType) -> socket.socket:
         with closing_on_error(socket.socket(*address[:3])) as made:
-            if small or any(map(needs_small_packets, addresses)):
+            if small or any(map(_needs_small_packets, addresses)):
                 use_small_packets(made)
         return made
 
@@ -64,7 +62,7 @@ async def shake_hands(
 ) -> Connected:
     """Run a handshake on a connection that `open_socket` made to a numeric address and port. If it stalls, a second
     connection with small packets races it. Raises: what the first handshake raised."""
-    if needs_small_packets(place[0]):
+    if _needs_small_packets(place[0]):
         return await handshake(opened)
     has_failed = False
 

@@ -103,6 +103,10 @@ class Reader:
             id_.random,
         )
 
+    def is_being_recovered(self) -> bool:
+        """Whether an own feed is in recovery mode, and so may lack entries."""
+        return self.database.has("SELECT 1 FROM doubts")
+
     def has_queued(self, store_id: bytes | None, state: str) -> bool:
         """Whether a DataStore's write queue has a change in this state: waiting, done or refused."""
         return self.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1", store_id, state)

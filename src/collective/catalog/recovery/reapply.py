@@ -26,6 +26,7 @@ from collective.catalog.entries.entry import ParsedEntry, parse_body, parse_entr
 from collective.catalog.feeds.rollback_check import note_returned_datastore, rights_refusal
 from collective.catalog.feeds.store_keys import has_lost_a_reader, time_for_keys
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.invites import find_invites
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.renumbering import branch_of, renumber_operations
@@ -169,8 +170,11 @@ def _not_outdated(
         if writer.reader.is_applied(operation.id):
             continue
         subject = _subject(operation)
-        if subject is not None and subject[0] == "grant" and _is_withdrawal(operation) and subject in decided():
-            ask_for_review(writer)  # one of the two may have given a part of it again
+        if subject is not None and _is_withdrawal(operation):
+            if subject[0] == "grant" and subject in decided():
+                ask_for_review(writer)  # one of the two may have given a part of it again
+            if subject[0] == "invite" and any(one.guests for one in find_invites(writer.reader, subject[1])):
+                ask_for_review(writer)  # a home may have joined while the withdrawal was missing
         if subject is None or _is_withdrawal(operation) or subject not in decided():
             yield operation
         elif isinstance(operation, feed_pb2.MemberOperation) and (changes := decided()[subject]):

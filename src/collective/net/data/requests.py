@@ -147,7 +147,7 @@ class OutgoingCalls:
                 async with asyncio.timeout_at(deadline):
                     await self._window.enter(size)
             except TimeoutError:
-                raise self._timeout_error(timeout_seconds) from None
+                raise self._timeout_error() from None
         if self._failure is not None:
             self._window.leave(size)
             raise self._failure.bare()
@@ -169,7 +169,7 @@ class OutgoingCalls:
         extra_seconds = min((self._body_bytes - bytes_before) / LEAST_BYTES_PER_SECOND, MOST_EXTRA_SECONDS)
         left = min(deadline + extra_seconds, self._body_at + seconds) - self._loop.time()
         if left < RECHECK_SECONDS or self._answered_id > later_id:
-            call.fail(self._timeout_error(seconds))
+            call.fail(self._timeout_error())
         else:
             again = call, deadline, seconds, bytes_before, later_id
             call.timer = self._loop.call_later(RECHECK_SECONDS, self._time_out, *again)
@@ -282,8 +282,8 @@ class OutgoingCalls:
         if not self.knows_ping.done():
             self.knows_ping.set_result(False)
 
-    def _timeout_error(self, timeout_seconds: float) -> Unreachable:
-        return Unreachable(f"{self._who()} did not answer within {round(timeout_seconds, 2):g} s")
+    def _timeout_error(self) -> Unreachable:
+        return Unreachable(f"{self._who()} did not answer in time")  # the timeout may be the rest of a longer one
 
 
 def remote_error(head: bytes) -> CollectiveError:

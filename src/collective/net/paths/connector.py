@@ -60,11 +60,14 @@ class Connector:
         """Register the opener of places that begin with `kind/`."""
         self._openers[kind] = opener
 
-    async def open(self, peer: FederatedAddress, place: str) -> socket.socket:
-        """A connection to the component. Raises: OSError, Unreachable, Refused."""
+    async def open(self, peer: FederatedAddress, place: str, *, small: bool = False) -> socket.socket:
+        """A connection to the component; an indirect one always has `small` packets.
+
+        Raises: OSError, Unreachable, Refused.
+        """
         kind = indirect_kind(place)
         if not kind:
-            return await open_socket(*parse_host_port(place))
+            return await open_socket(*parse_host_port(place), small=small)
         opener = self._openers.get(kind)
         if opener is None:
             raise Unreachable(f"this process opens no {kind} connections to {peer}")

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.endpoints import join_host_port, parse_host_port
-from collective.net.packet_size import needs_small_packets, use_small_packets
+from collective.net.packet_size import use_small_packets
 from collective.net.port_mapping.public import is_public
 from collective.net.racing import closing_on_error
 from collective.net.tls import keep_socket_alive
@@ -31,8 +31,7 @@ async def open_from_own_port(host: str, port: int, own_port: int = 0) -> socket.
     with closing_on_error(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)) as attempt:
         attempt.setblocking(False)
         attempt.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if needs_small_packets():  # the cause may be this home's own line
-            use_small_packets(attempt)
+        use_small_packets(attempt)
         attempt.bind(("", own_port))
         await asyncio.get_running_loop().sock_connect(attempt, (host, port))
     return attempt

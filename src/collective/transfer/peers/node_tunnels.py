@@ -65,7 +65,7 @@ async def _open(coordinators: PeerCalls, member: str, node_address: str) -> sock
     if reply is None:
         raise Unreachable(f"{member} has to upgrade, or to forward the port of its node")
     try:
-        opened = await connector.open(coordinator, place)
+        opened = await connector.open(coordinator, place, small=True)
     except Unreachable:  # a punched connection stays in use when no further one can be punched
         if not indirect_kind(place):
             raise

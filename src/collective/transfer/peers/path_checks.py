@@ -98,6 +98,10 @@ class ReachService:
         ping = self.coordinators.call_at(domain, [endpoint.grpc], PING, control_pb2.PingRequest(), DIAL_SECONDS)
         found.calls_reason = await _why_not(ping)
         found.data_reason = await _why_not(_open_and_close(self.dial, domain, endpoint.lane or endpoint.grpc))
+        if found.calls_reason and not found.data_reason:  # gRPC fails where large packets are lost
+            found.calls_reason = (
+                await _why_not(_open_and_close(self.dial, domain, endpoint.grpc)) and found.calls_reason
+            )
         return found
 
 

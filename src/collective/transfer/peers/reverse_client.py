@@ -342,7 +342,7 @@ async def _punch(helper: socket.socket) -> socket.socket:
 async def _connect(place: str, token: bytes, *, to_punch: bool = False) -> socket.socket:
     """A new connection to a data port, which begins with the token that it was asked for with. `to_punch`: from a port
     from which a third home can be dialled afterwards. Raises: Unreachable."""
-    dial = open_from_own_port if to_punch else open_socket
+    dial = open_from_own_port if to_punch else partial(open_socket, small=True)
     try:
         async with asyncio.timeout(CALL_SECONDS):
             with closing_on_error(await dial(*parse_host_port(place))) as opened:
