@@ -266,6 +266,17 @@ def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
     assert (node.link_count, node.mode) == (2, 0o100600)
 
 
+def test_an_edit_does_not_go_with_the_copy_for_a_link(bench: Bench) -> None:
+    """`ln notes snap; edit notes; rm snap`, while the owner removes the notes."""
+    made = bench.make(b"notes", writer=ALICE, data=b"old")
+    old = made.create.inode
+    bench.commit(made, bench.remove(1, b"notes", old, writer=ALICE), writer=ALICE)
+    link = bench.change(link=feed_pb2.Link(inode=old, parent=1, name=b"snap"))
+    outcomes = bench.commit(link, bench.write(old, b"old", b"new"), bench.remove(1, b"snap", old))
+    assert words(outcomes) == ["APPLIED", "CONFLICT", "APPLIED"]
+    assert bench.tree() == {outcomes[1].name: b"new"}
+
+
 def test_a_link_brings_no_removed_file_back_for_a_writer_who_may_not_read(bench: Bench) -> None:
     made = bench.make(b"secret", writer=ALICE, data=b"secret")
     bench.commit(made, bench.remove(1, b"secret", made.create.inode, writer=ALICE), writer=ALICE)

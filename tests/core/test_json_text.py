@@ -59,7 +59,7 @@ def test_lines_of_values() -> None:
         ('{"a": [1}', "} closes the [ of line 1", "]"),
         ('{"a": 1}\n}', "line 2: } follows", "remove"),
         ('{"a": }', "missing before }", "write it"),
-        ('{"a" 1}', "colon", '"a":'),
+        ('{"a" 1}', "colon", "write one"),
         ("```json\n{}\n```", "copied", "remove such lines"),
         ("[" * 1000, "brackets", ""),
     ],

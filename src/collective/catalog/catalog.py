@@ -80,7 +80,7 @@ class Catalog:
 
     async def unsent_rights_notes(self) -> list[str]:
         """Sync this home's heads. Returns a note for the command that has changed rights, if the disk refuses them or
-        no other home is there to hear of it."""
+        all other homes are known to be away."""
         await self.write(self.writer.keep_heads)
         if self.writer.head_failure is not None:
             return [f"other homes go by the old rights while the disk of {self.own_domain} is full or fails"]

@@ -105,7 +105,7 @@ class _Parser:
             self._lines[here] = self._line(begins)
             self._skip_space()
             if not self._text.startswith(":", self._at):
-                self._refuse(f'a colon is missing after "{key}"', f'write "{key}": and then its value', begins)
+                self._refuse(f'a colon is missing after "{key}"', "write one, and then the key's value", begins)
             self._at += 1
             self._skip_space()
             found[key] = self._value(here)

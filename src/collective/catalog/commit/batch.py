@@ -162,6 +162,7 @@ class Batch:
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
         self._refusals = BatchRefusals()
+        self._has_copied = False  # a removed file, for a link
         self._xattr_bytes = Counter[int]()  # that compare-and-set changes bring, by inode
 
     def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
@@ -188,7 +189,7 @@ class Batch:
                 outcome = self._take(one)
             self._refusals.note(operation, outcome)
             outcomes.append(outcome)
-        if submit_pb2.CONFLICT in [outcome.outcome for outcome in outcomes]:
+        if self._has_copied or submit_pb2.CONFLICT in [outcome.outcome for outcome in outcomes]:
             self._resolver.forget_old()
         return outcomes, self._append() or position
 
@@ -230,6 +231,7 @@ class Batch:
             is_orphan = obstacle.violation is Violation.INODE_GONE and operation.HasField("link")
             if is_orphan and may_read and not attempt and self._resolver.copy_for_link(operation):
                 self._read_versions([operation.create.content.version_id])
+                self._has_copied = True
                 continue
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:

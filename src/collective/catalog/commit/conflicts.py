@@ -34,6 +34,7 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
 
 MAX_CONFLICTS = 10_000  # that are remembered for the report
+LINKED = b"link"  # in place of a content. Writes do not follow it: they may be meant for another name than the link
 REDIRECT_SECONDS = 365 * 86_400
 
 
@@ -123,7 +124,8 @@ class ConflictResolver:
 
     def _follow_recreated(self, operation: feed_pb2.TreeOperation) -> bool:
         """Name the copies of removed files in their place; whether there are any."""
-        copies = {number: self._inode_redirect(number, b"") for number in {*numbers_of(operation)} - {0}}
+        numbers = {*numbers_of(operation)} - {0, operation.create.inode}
+        copies = {number: self._inode_redirect(number, LINKED) for number in numbers}
         for part, field in number_fields(operation):
             if number := copies.get(getattr(part, field)):
                 setattr(part, field, number)
@@ -215,7 +217,7 @@ class ConflictResolver:
         if row is None or is_removed_folder(row[0]) or is_damaged(content := earlier_content(row[0])):
             return False
         (number,) = take_some(self._writer, self._view.store.feed_id, 1)
-        self._add_inode_redirect(link.inode, b"", number)
+        self._add_inode_redirect(link.inode, LINKED, number)
         was = content.removed
         copy = feed_pb2.Create(
             parent=link.parent,

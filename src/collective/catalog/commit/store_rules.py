@@ -189,14 +189,15 @@ class AppendOnly:
                     return False
             elif not self._may_remove(existing, new):
                 return False
-        may_move = self._may_move(moved, old) or self._was_in_time(moved, old[1], made_ns)
+        may_move = self._may_move(moved, old) or self._was_in_time(moved, change, made_ns)
         return may_move and self._may_get_name(moved, old, new)
 
-    def _was_in_time(self, node: InodeRow, name: bytes, made_ns: int) -> bool:
+    def _was_in_time(self, node: InodeRow, change: feed_pb2.Rename, made_ns: int) -> bool:
         """Whether a rename was made while its file was young, and only arrives late. The writer may lie about the time,
-        so that counts only for its own files with temporary names."""
+        so that counts only where its own file loses a temporary suffix."""
         is_prompt = abs(made_ns - node.ctime_ns) < YOUNG_SECONDS * 1e9
-        return is_prompt and node.creator == self._domain and not node.is_directory and is_temporary(name)
+        is_final = change.from_parent == change.to_parent and is_temporary(change.from_name, change.to_name)
+        return is_prompt and is_final and node.creator == self._domain and not node.is_directory
 
     def _may_remove(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         """Whether a name may be taken away: not the last one of a file that is kept."""

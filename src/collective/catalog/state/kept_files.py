@@ -24,7 +24,7 @@ _BORG = re.compile(
     rb"\.?(lock\.roster|nonce|(index|hints|integrity)\.\d+)"
     rb"((-[a-z0-9_]+)?\.tmp|\.[A-Za-z0-9]{6}|\.[A-Za-z0-9]{8}\.partial)?"  # on the way: borg's, rsync's, rclone's
 )
-_TEMPORARY = re.compile(rb".+[-.](tmp|part|partial)([-.].*)?|\..+\.[A-Za-z0-9]{6}", re.DOTALL)  # the second: rsync's
+_TEMPORARY = re.compile(rb"-tmp-\d+|\.tmp(\.[0-9a-f]+)?|(\.[A-Za-z0-9]{8})?\.partial|\.part")  # restic, kopia, rclone
 _LOCK_FOLDERS = (b"locks", b"lock.exclusive")  # restic's, borg's
 
 
@@ -113,9 +113,9 @@ def has_housekeeping_name(place: tuple[int, bytes], place_of: Callable[[int], tu
     return _repository(place, place_of) is not None
 
 
-def is_temporary(name: bytes) -> bool:
-    """Whether programs write under such a name, and rename the file when it is complete."""
-    return _TEMPORARY.fullmatch(name) is not None
+def is_temporary(name: bytes, final: bytes) -> bool:
+    """Whether programs write under such a name what they rename to `final` when it is complete."""
+    return name.startswith(final) and _TEMPORARY.fullmatch(name, len(final)) is not None
 
 
 def is_lock_folder(name: bytes) -> bool:
