@@ -268,13 +268,14 @@ def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
 
 def test_an_edit_does_not_go_with_the_copy_for_a_link(bench: Bench) -> None:
     """`ln notes snap; edit notes; rm snap`, while the owner removes the notes."""
-    made = bench.make(b"notes", writer=ALICE, data=b"old")
+    made = bench.make(b"notes", writer=ALICE, mode=0o100600, data=b"old")
     old = made.create.inode
     bench.commit(made, bench.remove(1, b"notes", old, writer=ALICE), writer=ALICE)
     link = bench.change(link=feed_pb2.Link(inode=old, parent=1, name=b"snap"))
     outcomes = bench.commit(link, bench.write(old, b"old", b"new"), bench.remove(1, b"snap", old))
     assert words(outcomes) == ["APPLIED", "CONFLICT", "APPLIED"]
     assert bench.tree() == {outcomes[1].name: b"new"}
+    assert bench.alice.reader.tree.resolve(b"/media/" + outcomes[1].name).mode == 0o100600, "it stays private"
 
 
 def test_a_link_brings_no_removed_file_back_for_a_writer_who_may_not_read(bench: Bench) -> None:

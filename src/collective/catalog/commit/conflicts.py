@@ -28,12 +28,12 @@ from collective.catalog.commit.preconditions import (
 )
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import earlier_content, is_damaged
-from collective.catalog.tree.inode_tables import is_removed_folder
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
 
 MAX_CONFLICTS = 10_000  # that are remembered for the report
+NEW_FILE = stat.S_IFREG | 0o644
 LINKED = b"link"  # in place of a content. Writes do not follow it: they may be meant for another name than the link
 REDIRECT_SECONDS = 365 * 86_400
 
@@ -205,36 +205,35 @@ class ConflictResolver:
             return self._new_file(operation, place, like, token_of(content), obstacle)
         if obstacle.violation is Violation.INODE_GONE:
             place = self._view.tables.last_place(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
-            return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
+            was = self._as_removed(inode) or feed_pb2.Create(mode=NEW_FILE)
+            like = feed_pb2.Create(mode=stat.S_IFREG | stat.S_IMODE(was.mode), uid=was.uid, gid=was.gid)
+            return self._new_file(operation, place, like, b"", obstacle)
         return None
 
     def copy_for_link(self, operation: feed_pb2.TreeOperation) -> bool:
         """Turn a link to a removed file into the creation of its copy, if its content is still kept. The writer's
         program may have removed other names since, or count on a backup that links to an earlier one."""
         link = operation.link
-        query = "SELECT content, mtime_ns FROM history WHERE store = ? AND inode = ? AND removed ORDER BY change DESC"
-        row = self._writer.database.row(query, self._view.store.store_number, link.inode)
-        if row is None or is_removed_folder(row[0]) or is_damaged(content := earlier_content(row[0])):
+        if (copy := self._as_removed(link.inode)) is None or stat.S_ISDIR(copy.mode) or is_damaged(copy.content):
             return False
         (number,) = take_some(self._writer, self._view.store.feed_id, 1)
         self._add_inode_redirect(link.inode, LINKED, number)
-        was = content.removed
-        copy = feed_pb2.Create(
-            parent=link.parent,
-            name=link.name,
-            inode=number,
-            mode=was.mode or stat.S_IFREG | 0o644,
-            uid=was.uid,
-            gid=was.gid,
-            mtime_nanoseconds=row[1],
-            symlink_target=was.symlink_target,
-            content=content,
-        )
-        copy.content.ClearField("removed")
+        copy.parent, copy.name, copy.inode = link.parent, link.name, number
         copy.content.ClearField("inline_crc32")
         operation.create.CopyFrom(copy)
         del operation.expectations[:]
         return True
+
+    def _as_removed(self, inode: int) -> feed_pb2.Create | None:
+        """The attributes and content with which an inode is in the trash."""
+        query = "SELECT content, mtime_ns FROM history WHERE store = ? AND inode = ? AND removed ORDER BY change DESC"
+        if (row := self._writer.database.row(query, self._view.store.store_number, inode)) is None:
+            return None
+        was = (content := earlier_content(row[0])).removed
+        found = feed_pb2.Create(mode=was.mode or NEW_FILE, uid=was.uid, gid=was.gid, symlink_target=was.symlink_target)
+        found.MergeFrom(feed_pb2.Create(mtime_nanoseconds=row[1], content=content))
+        found.content.ClearField("removed")
+        return found
 
     def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> RelocatedChange | None:
         """Move the target of a create, link or rename to a conflict name in the nearest existing folder."""
