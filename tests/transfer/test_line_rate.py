@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from collective.core.sizes import KIB, MIB
-from collective.transfer.content.line_rate import LineRate, RequestSample
+from collective.transfer.content.line_rate import LEAST_BYTES, LineRate, RequestSample
 
 STEP_BYTES = 256 * KIB
 
@@ -35,6 +35,25 @@ def under_way(bytes_per_second: float, round_trip_seconds: float, answers: int =
 def test_the_line_is_busy_and_nobody_waits_long(mbit: float, round_trip_ms: float, least: float, most: float) -> None:
     """What is under way fills the line for one round trip, and a quarter of a second more at most."""
     assert least <= under_way(mbit * 125_000, round_trip_ms / 1000) <= most
+
+
+def test_a_satellite_line_is_filled_after_a_slow_start() -> None:
+    """Readers round the limit down to whole fetches, and TCP spreads the answers over a part of the round trip."""
+    rate, now, step = LineRate(), 0.0, 128 * KIB
+    rate.answered(rate.asked(now), step, now := now + 0.7)
+    rate.ahead_bytes = LEAST_BYTES
+    for _ in range(6):
+        questions = [rate.asked(now) for _ in range(rate.ahead_bytes // step)]
+        now += 0.9
+        for question in questions:
+            rate.answered(question, step, now)
+    assert rate.ahead_bytes >= MIB
+
+
+def test_a_slow_answer_on_a_thin_line_does_not_double_what_is_under_way() -> None:
+    rate = LineRate()
+    rate.answered(rate.asked(0.0), MIB, 8.0)
+    assert rate.ahead_bytes < 1.1 * MIB
 
 
 def test_answers_that_were_held_up_do_not_make_a_line_look_faster() -> None:

@@ -14,6 +14,9 @@ from typing import NamedTuple
 from collective.core.sizes import KIB, MIB
 
 QUEUED_SECONDS = 0.15  # what is beyond: the line is busy while the next question is on its way
+# On a long line it is as much as the shortest answer, up to that of a satellite. TCP spreads an answer over the round
+# trip, and the limit grows only by what is beyond: with 0.15 s at 600 ms a film stayed at a third of 10 Mbit/s.
+MOST_QUEUED_SECONDS = 0.75
 FIRST_BYTES, LEAST_BYTES = MIB, 256 * KIB
 LONGEST_ROUND_TRIP_SECONDS = 0.5
 UNEVEN_FACTOR = 4  # connections share a full line unevenly: one answer takes so many times as long as another
@@ -66,5 +69,6 @@ class LineRate:
         self._overtaken_before = max(self._overtaken_before, now - UNEVEN_FACTOR * seconds)
         self._quickest_seconds = min(seconds, self._quickest_seconds)
         bytes_per_second = (self._arrived_bytes - question.arrived_bytes) / max(seconds, question.asking_seconds, 1e-6)
-        carried_bytes = int(bytes_per_second * (self._quickest_seconds + QUEUED_SECONDS))
+        queued_seconds = min(max(QUEUED_SECONDS, self._quickest_seconds), MOST_QUEUED_SECONDS)
+        carried_bytes = int(bytes_per_second * (self._quickest_seconds + queued_seconds))
         self.ahead_bytes = max(carried_bytes, int(KEPT * self.ahead_bytes), LEAST_BYTES)
