@@ -397,3 +397,32 @@ def test_whatever_a_friend_has_seen_is_in_the_merged_history(homes: TestFederati
     survivor = rng.choice(copies)
     seen |= files(homes.catalogs[survivor])
     assert files(repair(homes, survivor)).items() >= seen.items()
+
+
+@pytest.mark.parametrize("both_got_it", [False, True])
+def test_changes_of_the_copy_for_a_link_spare_the_file_that_has_its_number(homes, both_got_it: bool) -> None:
+    """bob links a file that only the losing branch has removed, and changes the mode before or after the merge."""
+    alice, twin, bob = homes.catalogs["alice"], homes.catalogs["twin"], f"bob.{FEDERATION}"
+
+    def send(home: Catalog, id_: feed_pb2.OperationId, **change: object) -> None:
+        staged = [submit_pb2.StagedOperation(operation=feed_pb2.TreeOperation(id=id_, **change))]
+        store_id = home.reader.own_datastores()[0].feed_id
+        commit_operations(home.writer, store_id, staged, actor_domain=bob, now=home.clock.wall(), compare_and_set=False)
+
+    def chmod(home: Catalog, number: int) -> None:
+        send(home, operation_id(bob), set_attributes=feed_pb2.SetAttributes(inode=number, mode=0o666))
+
+    link = feed_pb2.Link(inode=alice.reader.tree.find(b"/media/before").number, parent=1, name=b"linked")
+    diaries, link_id = [b"/media/diary%d" % number for number in range(9)], operation_id(bob)
+    for path in diaries:
+        put(twin, path, b"private", 0o600)
+    if both_got_it:
+        send(twin, link_id, link=link)
+    homes.exchange("twin", *FRIENDS)
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/media/before"), "")
+    send(alice, link_id, link=link)
+    if both_got_it:
+        chmod(alice, alice.reader.tree.find(b"/media/linked").number)
+    alice = repair(homes)
+    chmod(alice, link.inode)
+    assert {alice.reader.tree.find(path).mode for path in diaries} == {0o100600}

@@ -109,7 +109,7 @@ class RemovalService:
         catalog, now_milliseconds = self.catalog, self.catalog.clock.wall() * 1000
         if codes := open_codes(catalog.writer):
             yield f"unused codes end with it, since it may have made them: for {', '.join(sorted(codes.values()))}"
-        made = ["grants and settings (`collective datastore show PATH`)"]
+        made = ["grants and settings (`collective datastore show PATH`)", "members (`collective federation members`)"]
         if deputies := sorted(catalog.reader.root_state().deputies):
             made.append(f"deputies ({', '.join(map(member_identity, deputies))})")
         if others := sorted({machine.name for machine in machines} - {name}):

@@ -70,6 +70,8 @@ def _forget(database: Database, feed: Feed) -> None:
     if feed.kind == "store":
         stores.forget_public(database, feed.id, feed.feed_id)
         database.execute("UPDATE holdings SET seq = head_seq WHERE feed_id = ?", feed.feed_id)
+        # another branch may use the numbers of these copies for other files
+        database.execute("DELETE FROM inode_detours WHERE feed_id = ? AND writer NOT LIKE 'branch %'", feed.feed_id)
         return
     shadow_tree.forget(database, feed.tree)
     database.execute("DELETE FROM epochs WHERE feed = ?", feed.id)

@@ -90,6 +90,8 @@ def renumber_queues(writer: FeedWriter) -> bool:
 
 
 def _created_in(reader: Reader, store: DataStore, seq: int) -> dict[bytes, int]:
-    """The inode numbers that an entry on the chain creates, by operation id; none if a snapshot stands for it."""
+    """The inode numbers that an entry on the chain creates or links, by operation id; none if a snapshot stands for it.
+    Another branch may have made a copy for the same link."""
     parts = (reader.decrypted(parse_entry(raw)) for raw in reader.entries_after(store.feed_id, seq - 1, max_entries=1))
-    return {one.id.random: one.create.inode for part in parts if part for one in part.operations if one.create.inode}
+    operations = (one for part in parts if part for one in part.operations)
+    return {one.id.random: number for one in operations if (number := one.create.inode or one.link.inode)}
