@@ -442,7 +442,7 @@ async def test_a_working_connection_is_not_idle(park):
     """A long question keeps its connection, however quiet it is."""
     _, port = await park.serve(HANDLERS, limits=QUICK)
     connection = await park.connect(port)
-    with pytest.raises(Unreachable, match="within 1 s"):
+    with pytest.raises(Unreachable, match="did not answer in time"):
         await connection.call(WAIT, b"", timeout_seconds=1.0)
     assert not connection.is_closed
 

@@ -109,6 +109,7 @@ async def test_rights_that_stay_or_end_beside_a_revocation_are_named(members: Wo
         f"another grant stays: {bob} may WRITE in /media/kids",
         "this ends too, since it was passed on: carol@media.collective may WRITE in /media",
         "an open invite gives that member rights in /media: collective federation invite list",
+        "no other home is connected to alice.media.collective: they go by the old rights until one is",
     ]
 
 
