@@ -125,31 +125,19 @@ def test_of_two_recovered_machines_the_first_to_run_is_the_home(federation: Fede
 
 
 @pytest.mark.long
-def test_new_words_say_where_only_the_old_ones_work(federation: Federation) -> None:
-    alice = federation.found("alice")
-    alice.start()
-    bob = federation.join("bob")
-    bob.start()
+def test_new_words_and_revocations_say_when_friends_have_not_received_them(federation: Federation) -> None:
+    alice, bob, said = federation.found("alice"), federation.join("bob"), []
+    for home in (alice, bob):
+        home.start()
     federation.connected()
-    said = []
+    alice.ok("datastore", "create", "/media")
+    assert "old rights" not in alice.ok("datastore", "grant", "/media", "read", "bob@media.collective").err
     recovery_words_from(alice.command("recovery", "setup"), said)
     bob.stop()
     recovery_words_from(alice.command("recovery", "setup"), said)
     assert "not yet confirmed" not in said[0]
     assert "not yet confirmed by bob@media.collective" in said[1]
     assert "keep the old list" in said[1]
-
-
-@pytest.mark.long
-def test_a_revocation_says_when_no_other_home_hears_of_it(federation: Federation) -> None:
-    alice = federation.found("alice")
-    alice.start()
-    bob = federation.join("bob")
-    bob.start()
-    federation.connected()
-    alice.ok("datastore", "create", "/media")
-    assert "old rights" not in alice.ok("datastore", "grant", "/media", "read", "bob@media.collective").err
-    bob.stop()
     alice.stop()
     assert "no other home is connected" in alice.ok("datastore", "revoke", "/media", "bob@media.collective").err
 

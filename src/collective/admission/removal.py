@@ -105,7 +105,7 @@ class RemovalService:
         return control_pb2.RevokeMachineReply(certificate_stays=not key_hashes, notes=notes)
 
     def _left_by_admin(self, name: str, machines: Sequence[feed_pb2.MachineKey]) -> Iterator[str]:
-        """The ways in that whoever has an administrator's machine may have opened."""
+        """Notes on the access that a thief may have arranged with an administrator's machine."""
         catalog, now_milliseconds = self.catalog, self.catalog.clock.wall() * 1000
         if codes := open_codes(catalog.writer):
             yield f"unused codes end with it, since it may have made them: for {', '.join(sorted(codes.values()))}"
@@ -118,7 +118,7 @@ class RemovalService:
             one.state(now_milliseconds) == "open" for one in invites_of(catalog.reader, catalog.own_domain)
         ):
             made.append(f"{format_count(count, 'open invite')} (`collective federation invite list`)")
-        yield f"if somebody else had {name}, check what stays: {', '.join(made)}"
+        yield f"if {name} was lost or stolen, check what stays: {', '.join(made)}"
 
     def _revoke(
         self, request: control_pb2.RevokeMachineRequest, key_hashes: list[bytes], address: str, is_admin: bool

@@ -62,7 +62,9 @@ def setup() -> None:
             raise Refused("no words can be made while the database is being recovered", "see: collective status")
         has_words = key_backup(reader, reader.own_domain) is not None
     if has_words:
-        question = "This home has recovery words. New ones take their place at each home that hears of them. Go on?"
+        question = (
+            "This home has recovery words. New ones take their place at each friend's home once it connects. Go on?"
+        )
         if not confirmed(question):
             raise Refused("nothing was changed")
     words = new_recovery_words()

@@ -83,7 +83,7 @@ class WriteBehind:
 
 
 HOME_WRITES = WriteBehind()
-STDERR_WRITES = WriteBehind(drops_when_full=True, exit_seconds=1.0)  # nobody may ever read them; flushed after the next
+STDERR_WRITES = WriteBehind(drops_when_full=True, exit_seconds=1.0)  # a short wait: its reader may be gone for good
 LOG_WRITES = WriteBehind(drops_when_full=True)
 
 

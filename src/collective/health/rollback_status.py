@@ -96,7 +96,7 @@ def returned_rights_findings(reader: Reader, now: float) -> Iterator[Finding]:
             "warning",
             "who may use your files is known from other homes since this one's database was lost, and what you changed"
             " last may be missing",
-            "look whether somebody has rights again that you took away: collective datastore show PATH; and repeat your"
+            "look whether a member has rights again that you took away: collective datastore show PATH; and repeat your"
             " last revocations of machines and invites",
             "rights-returned",
         )

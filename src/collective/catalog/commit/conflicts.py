@@ -123,7 +123,7 @@ class ConflictResolver:
         return True
 
     def _follow_recreated(self, operation: feed_pb2.TreeOperation) -> bool:
-        """Name the copies of removed files in their place; whether there are any."""
+        """Replace the inode numbers of removed files by those of their copies; whether there are any."""
         numbers = {*numbers_of(operation)} - {0, operation.create.inode}
         copies = {number: self._inode_redirect(number, LINKED) for number in numbers}
         for part, field in number_fields(operation):

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-
-from google.protobuf.message import Message
+from functools import partial
 
 from collective.admission import (
     AdmittingHome,
@@ -93,19 +92,10 @@ class Membership:
             lambda: unreadable_notes(context.home.mounts),
             inbound.dependants,
         )
-
-        async def create_invite(caller: Caller, request: admission_pb2.CreateInviteRequest) -> Message:
-            peers = gossip.states(with_lag=False)
-            if not any(peer.connected for peer in peers.values()):  # else one lying member could stop invites
-                for finding in peer_findings(catalog.reader, peers, set()):
-                    if finding.kind in SHUT_OUT:
-                        raise Refused(finding.message, finding.mend)
-            return await invites.create(caller, request)
-
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,
             "Bundle": admission.bundle,
-            "CreateInvite": create_invite,
+            "CreateInvite": partial(self._create_invite, invites, gossip),
             "CreateToken": enrolment.create,
             "ListInvites": invites.list,
             "RevokeInvite": invites.revoke,
@@ -119,6 +109,17 @@ class Membership:
             "TakeOver": deputies.take_over,
             "RevokeMachine": removal.revoke_machine,
         }
+
+    async def _create_invite(
+        self, invites: InviteCommands, gossip: GossipDriver, caller: Caller, request: admission_pb2.CreateInviteRequest
+    ) -> admission_pb2.CreateInviteReply:
+        """Raises: Refused if the other homes refuse this one, since they would refuse its invite too."""
+        peers = gossip.states(with_lag=False)
+        if not any(peer.connected for peer in peers.values()):  # else one lying member could stop invites
+            for finding in peer_findings(self._context.catalog.reader, peers, set()):
+                if finding.kind in SHUT_OUT:
+                    raise Refused(finding.message, finding.mend)
+        return await invites.create(caller, request)
 
     def _endpoints_for_machines(self) -> list[feed_pb2.Endpoint]:
         """With an address in the home's own network: many routers forward no port for a caller inside."""
