@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from typing import Any, Protocol
 
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
-from collective.catalog.commit.conflicts import list_conflicts
+from collective.catalog.commit.conflicts import ConflictReport, list_conflicts
 from collective.catalog.models import path_text
+from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.health.finding import Finding
 
 CONFLICT_SECONDS = 86400.0  # a conflict is a finding for a day, and is listed for longer
 CONFLICTS_LISTED = 50
+CONFLICTS_CHECKED = 1000  # of the last day, for unresolved ones behind those that are listed; each takes a look-up
 WAITING_SECONDS = 60.0  # what waits for less is on its way
 
 
@@ -70,18 +73,30 @@ class ChangesReport:
 
     @cached_property
     def conflicts(self) -> list[dict[str, Any]]:
-        """What was kept under another name in own DataStores, newest first."""
-        return [
-            {
-                "at_milliseconds": conflict.at_milliseconds,
-                "datastore": self._shown(conflict.store_id, b""),
-                "wanted": self._shown(conflict.store_id, conflict.wanted),
-                "kept": self._shown(conflict.store_id, conflict.kept),
-                "writer": conflict.writer,
-                "reason": conflict.reason,
-            }
-            for conflict in list_conflicts(self.catalog.writer, CONFLICTS_LISTED)
-        ]
+        """What was kept under another name in own DataStores, newest first. Older ones of the last day follow, so that
+        resolved ones do not crowd out the others."""
+        rows = [self._conflict(one) for one in list_conflicts(self.catalog.writer, CONFLICTS_LISTED)]
+        if resolved := sum(row["resolved"] for row in rows):
+            since_milliseconds = int((self.catalog.clock.wall() - CONFLICT_SECONDS) * 1000)
+            older = list_conflicts(self.catalog.writer, CONFLICTS_CHECKED, since_milliseconds)[CONFLICTS_LISTED:]
+            rows += islice((row for row in map(self._conflict, older) if not row["resolved"]), resolved)
+        return rows
+
+    def _conflict(self, conflict: ConflictReport) -> dict[str, Any]:
+        top = self.catalog.reader.store(conflict.store_id).path
+        try:
+            is_resolved = self.catalog.reader.tree.find(top + b"/" + conflict.kept, self.catalog.own_domain) is None
+        except Refused:
+            is_resolved = False
+        return {
+            "at_milliseconds": conflict.at_milliseconds,
+            "datastore": path_text(top),
+            "wanted": path_text(top + b"/" + conflict.wanted if conflict.wanted else top),
+            "kept": path_text(top + b"/" + conflict.kept),
+            "writer": conflict.writer,
+            "reason": conflict.reason,
+            "resolved": is_resolved,
+        }
 
     def findings(self, now: float) -> Iterable[Finding]:
         """`now` in seconds since 1970."""
@@ -100,14 +115,15 @@ class ChangesReport:
                 )
             elif now * 1000 - row["since_milliseconds"] > WAITING_SECONDS * 1000:
                 yield self._waiting_finding(row["owner"], row["changes"])
-        fresh = [row for row in self.conflicts if now * 1000 - row["at_milliseconds"] < CONFLICT_SECONDS * 1000]
+        since_milliseconds = (now - CONFLICT_SECONDS) * 1000
+        fresh = [row for row in self.conflicts if row["at_milliseconds"] > since_milliseconds and not row["resolved"]]
         if fresh:
             kept = fresh[0]["kept"]
             yield Finding(
                 "warning",
                 f"{format_count(len(fresh), 'change')} of the last day met others and got conflict names, the last"
                 f" {kept}",
-                "look at both and remove or rename one; collective status --json lists them",
+                "look at both, then remove or rename the one with that name; collective status --json lists them",
                 "conflicts",
             )
 
@@ -118,10 +134,6 @@ class ChangesReport:
         mend = f"{then}; collective pending lists them"
         waiting = format_count(changes, "change waits", "changes wait")
         return Finding("warning", f"{waiting} {what}", mend, "changes-waiting", owner)
-
-    def _shown(self, store_id: bytes, path: bytes) -> str:
-        top = self.catalog.reader.store(store_id).path
-        return path_text(top + b"/" + path if path else top)
 
 
 def _journal_finding(journal: UnsentJournal) -> Finding:

@@ -60,12 +60,11 @@ class ConflictReport:
     reason: str
 
 
-def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]:
+def list_conflicts(writer: FeedWriter, limit: int = 100, since_milliseconds: int = 0) -> list[ConflictReport]:
     """The newest conflicts in own DataStores, newest first."""
-    rows = writer.database.rows(
-        "SELECT at_ms, feed_id, writer, wanted, kept, reason FROM conflicts ORDER BY number DESC LIMIT ?", limit
-    )
-    return [ConflictReport(*row) for row in rows]
+    columns = "at_ms, feed_id, writer, wanted, kept, reason"
+    query = f"SELECT {columns} FROM conflicts WHERE at_ms >= ? ORDER BY number DESC LIMIT ?"
+    return [ConflictReport(*row) for row in writer.database.rows(query, since_milliseconds, limit)]
 
 
 class ConflictResolver:
