@@ -19,7 +19,7 @@ from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
 from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
-from collective.net.rpc.calls import UNKNOWN_NAME
+from collective.net.host_names import UNKNOWN_NAME
 from collective.net.tls import NO_DNS_ANSWER, STALL_HINT, STALLS
 from collective.wire import control_pb2, feed_pb2
 

@@ -19,6 +19,7 @@ FRESH_SECONDS = 0.5  # a new answer is waited for, where there is an earlier one
 MAX_ADDRESSES = 16  # of one name; its name server may name thousands
 MAX_NAMES = 256
 ANY_PORT = 1
+UNKNOWN_NAME = "DNS does not know that name"
 
 Answers = Mapping[str, list[str]]
 _Key = tuple[asyncio.AbstractEventLoop, str]

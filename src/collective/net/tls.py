@@ -22,7 +22,7 @@ from collective.core.system_calls import memfd_create
 from collective.identity import Credentials, TrustStore
 from collective.identity.certificates import parse_certificate
 from collective.net.endpoints import join_host_port
-from collective.net.host_names import NoIpv6Route, is_unanswered
+from collective.net.host_names import UNKNOWN_NAME, NoIpv6Route, is_unanswered
 from collective.net.processor import lacks_aes
 
 SO_MAX_PACING_RATE = 47  # Linux; Python has no name for it
@@ -206,7 +206,7 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
     if is_unanswered(error):
         return dns_silence(who)
     if isinstance(error, socket.gaierror):
-        return Unreachable(f"the name of {who} cannot be looked up", "check its spelling, or write an address")
+        return Unreachable(f"{who} cannot be looked up: {UNKNOWN_NAME}", "check its spelling, or write an address")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         return Unreachable(f"no way leads to {who}: {os.strerror(error.errno)}", "check the address, and that it is on")
     return Unreachable(f"cannot reach {who}: {error if str(error) else type(error).__name__}")

@@ -13,6 +13,7 @@ from collective.core.errors import CollectiveError, Full, Refused, Unreachable, 
 from collective.core.sizes import MIB
 from collective.core.versions import CONTROL
 from collective.net.decoding import decoded
+from collective.net.host_names import UNKNOWN_NAME
 from collective.net.rpc.quiet_threads import check_threads
 
 Reply = TypeVar("Reply", bound=Message)
@@ -20,7 +21,6 @@ Reply = TypeVar("Reply", bound=Message)
 MESSAGE_LIMIT_BYTES = 64 * MIB
 ERROR_KEY = "collective-error-bin"
 VERSIONS_KEY = "collective-versions"
-UNKNOWN_NAME = "DNS does not know that name"
 REASONS = {
     "Socket closed": "the connection was closed at once",
     "Connection reset": "the connection was closed at once",
