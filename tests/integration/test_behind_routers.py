@@ -179,6 +179,23 @@ def test_films_over_a_line_that_loses_large_packets(
 
 
 @pytest.mark.timeout(200)
+@pytest.mark.parametrize("narrow", ["laptop", "alice"])
+def test_an_enrolled_laptop_on_a_line_that_loses_large_packets(
+    federation: Federation, network: Network, narrow: str
+) -> None:
+    alice, laptop = reachable(federation, network, "alice"), behind_router(federation, network, "laptop")
+    network.line(Line(rtt_ms=10))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    network.drop_large_packets(narrow, 1280)
+    laptop.ok(*alice.ok("enroll", "token", "--as", "laptop", "--admin", "--json").json["enroll"].split()[1:])
+    path = "/".join(["x" * 200] * 10)  # fills a packet in each direction
+    laptop.ok("mkdir", "-p", f"/media/{path}")
+    assert path in laptop.ok("ls", "-R", "/media").out
+    alice.stop()
+    assert f"nothing listens for coord@alice.media.collective at {alice.address}" in laptop.run("ls", "/media").err
+
+
+@pytest.mark.timeout(200)
 @pytest.mark.parametrize("nat", ["preserving", "random"])
 def test_homes_behind_routers_whose_line_begins_to_lose_large_packets(
     federation: Federation, network: Network, tmp_path: Path, nat: str

@@ -83,13 +83,16 @@ async def over_network(
     credentials: Credentials, trust: TrustStore, places: Sequence[str], connect_seconds: float, service: str = "Control"
 ) -> AsyncIterator[CoordinatorCalls]:
     """As the component that `credentials` belong to, at whichever place connects first. Raises: Unreachable."""
-    from collective.net.rpc.client import Channels  # loads certificates, which takes 0.2 s that the socket saves
+    from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
+    from collective.net.rpc.client import Channels
 
     coordinator = FederatedAddress("coord", credentials.identity.member_domain)
-    channels = Channels(credentials, trust)
+    connector = Connector(small_calls=True)  # a laptop's VPN may lose large packets
+    channels = Channels(credentials, trust, connector)
     try:
         place = await channels.first_place(coordinator, places, connect_seconds)
         unary, stream = partial(channels.unary, coordinator, place), partial(channels.stream, coordinator, place)
         yield CoordinatorCalls(unary, stream, service)
     finally:
         await channels.close()
+        await connector.close()

@@ -4,8 +4,8 @@ A direct place is HOST:PORT, which is dialled. An indirect place is KIND/WORDS (
 added for that kind gets the connection with the help of another home. TLS runs end to end over whatever comes back, so
 an opener proves nothing.
 
-gRPC takes no ready connection. For an indirect place it dials a local proxy: a port on this machine's loopback, which
-opens an indirect connection for each one that it accepts.
+gRPC takes no ready connection, and cannot set a packet size. For an indirect place, or small packets, it dials a local
+proxy: a port on this machine's loopback, which opens a connection for each one that it accepts.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ def indirect_kind(place: str) -> str:
 class Connector:
     """The openers of one process and its local proxies. Belongs to one event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, small_calls: bool = False) -> None:
+        """`small_calls`: gRPC's packets are small on direct paths too."""
+        self._small_calls = small_calls
+        self._failures: dict[tuple[FederatedAddress, str], OSError] = {}
         self._openers: dict[str, Opener] = {}
         self._ports: dict[tuple[FederatedAddress, str], tuple[str, asyncio.Task[None]]] = {}
         self._tasks = Tasks()
@@ -75,12 +78,26 @@ class Connector:
 
     def target(self, peer: FederatedAddress, place: str) -> str:
         """The address that gRPC dials to reach the component over this path."""
-        if not indirect_kind(place):
+        if not (self._small_calls or indirect_kind(place)):
             return place
         key = (peer, place)
         if key not in self._ports:
-            self._ports[key] = self._listen(partial(self.open, peer, place))
+            self._ports[key] = self._listen(partial(self.open if indirect_kind(place) else self._dial, peer, place))
         return self._ports[key][0]
+
+    def dial_failure(self, peer: FederatedAddress, place: str) -> OSError | None:
+        """Why the proxy of a direct place got no connection the last time. gRPC only sees its own being closed."""
+        return self._failures.get((peer, place))
+
+    async def _dial(self, peer: FederatedAddress, place: str) -> socket.socket:
+        self._failures[peer, place] = TimeoutError()  # stays if this is cancelled
+        try:
+            opened = await self.open(peer, place, small=True)
+        except OSError as error:
+            self._failures[peer, place] = error
+            raise
+        self._failures.pop((peer, place), None)
+        return opened
 
     @contextlib.contextmanager
     def proxy(self, connect: Connect) -> Iterator[str]:

@@ -24,7 +24,7 @@ from collective.net.paths.connector import Connector, no_answer
 from collective.net.racing import first_to_succeed
 from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, Reply, call_stream, call_unary, settled
 from collective.net.rpc.quiet_threads import quiet_threads
-from collective.net.tls import TrustWatch
+from collective.net.tls import TrustWatch, handshake_error
 
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
 DIAL_OPTIONS = (
@@ -132,6 +132,8 @@ class Channels:
             is_late = isinstance(error, NoAnswer) and link.channel.get_state() is grpc.ChannelConnectivity.CONNECTING
             if self._open.get(key) is link and not is_late:
                 del self._open[key]
+            if failure := self._connector.dial_failure(peer, place):
+                raise handshake_error(failure, f"{peer} at {place}") from error
             raise Unreachable(error.message, error.hint) from error
         finally:
             link.calls -= 1
