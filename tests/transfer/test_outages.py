@@ -338,6 +338,44 @@ async def test_a_download_waits_briefly_for_a_holder_that_is_behind(
     assert (tmp_path / "got").read_bytes() == content * is_fetched
 
 
+@pytest.mark.parametrize(("has_served", "returns"), [(True, True), (True, False), (False, True)])
+async def test_a_command_waits_once_for_a_holder_that_it_lost(
+    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_served: bool, returns: bool
+) -> None:
+    content, give_ticket, asked = os.urandom(70_001), world.open, []
+    stored = await world.put(await world.node("alice"), content)
+    pages = {stored.layout.pages[0]: stored.pages[0], stored.layout.key_pages[0]: stored.key_pages[0]}
+    monkeypatch.setattr(world, "page", pages.get)
+
+    async def answer(holder: str, store_id: bytes, version_id: bytes, *, with_content: bool) -> object:
+        asked.append(holder)
+        if not returns or len(asked) < 6:
+            raise Unreachable("the connection was lost")
+        return await give_ticket(holder, store_id, version_id)
+
+    async def fetch() -> None:
+        with (tmp_path / "got").open("wb") as file:
+            await write_version(await fetcher.open(world.reference()), file.fileno())
+
+    fetcher = world.fetcher()
+    fetcher.is_patient, fetcher.on_long_wait = True, (told := set()).add
+    if has_served:
+        await fetch()
+    for name, seconds in ("ASK_AGAIN", 0), ("LONG_WAIT", 0), ("RETURN", 60 if returns else 0.1):
+        monkeypatch.setattr(f"collective.transfer.content.download.{name}_SECONDS", seconds)
+    monkeypatch.setattr(world, "open", answer)
+    with nullcontext() if has_served and returns else pytest.raises(Unreachable):
+        await fetch()
+    assert (tmp_path / "got").read_bytes() == content * (has_served and returns)
+    assert told == ({"alice.media.collective"} if has_served else set())
+    if not returns:
+        told.clear()
+        with pytest.raises(Unreachable):
+            await fetch()
+        assert not told, "the next file does not wait again"
+    await fetcher.close()
+
+
 @pytest.mark.parametrize("is_command", [True, False])
 @pytest.mark.long
 async def test_a_command_waits_for_a_busy_disk(world: World, monkeypatch: pytest.MonkeyPatch, is_command: bool) -> None:

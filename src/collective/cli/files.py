@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import click
@@ -148,6 +148,13 @@ def _note_waiting() -> None:
         note("all is stored in this home; waiting until a second home has it. After Ctrl-C the copying goes on")
 
 
+@cache  # once for each member
+def _note_lost(domain: str) -> None:
+    """At a terminal only, as `_note_waiting`."""
+    if sys.stderr.isatty():
+        note(f"{domain} has stopped answering; waiting up to two minutes for it")
+
+
 def _check_all_done(result: PutResult) -> None:
     """Raises: an error of the first failure's kind, or Refused when files that should be moved were not removed."""
     result.failures.raise_first("could not be stored")
@@ -272,8 +279,8 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
         target = None if to_stdout else Path(destination)
         at_ns = None if at is None else int(at * 1e9)
-        into = destination.endswith("/")
-        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=into, exact=exact))
+        get_to = partial(get_path, into=destination.endswith("/"), exact=exact, on_long_wait=_note_lost)
+        result = run(get_to(home, path, owner, target, advance, SystemClock(), at_ns))
     if at is not None:
         note(*result.notes)
         note_what_is_gone(home, path, at, owner)
@@ -340,7 +347,7 @@ def warm(path: str, quiet: bool) -> None:
     home = current_home()
     wanted, owner = path_and_owner(path, home.known_domains())
     with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
-        result = run(warm_path(home, wanted, owner, advance, SystemClock()))
+        result = run(warm_path(home, wanted, owner, advance, SystemClock(), _note_lost))
     if wants_json():
         counts = fields_of(result, "files", "size_bytes", "fetched_bytes", "own_files")
         print_json({"path": os.fsdecode(wanted), **counts, "cache": result.folder, **_omissions(result)})

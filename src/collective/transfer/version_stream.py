@@ -43,13 +43,13 @@ async def write_version(
         return max(source.ahead_bytes, AHEAD_SECONDS * (done - start) / max(now() - began, 1e-6))
 
     async def fetch(run: Run, buffer: bytearray) -> memoryview:
-        view = memoryview(buffer)[: run.size_bytes]
+        view, asked_at = memoryview(buffer)[: run.size_bytes], now()
         while True:
             try:
                 await source.fill(run.chunk_index, run.first_segment, run.segment_count, view)
                 return view
             except Unreachable:
-                if not await source.wait_for_holder():
+                if not await source.wait_for_holder(now() - asked_at):
                     raise
 
     async def write_first() -> None:

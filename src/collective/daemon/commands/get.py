@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +22,7 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused
+from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
@@ -85,11 +85,13 @@ async def get_path(
     *,
     into: bool = False,
     exact: bool = False,
+    on_long_wait: Callable[[str], None] = lambda domain: None,
 ) -> GetResult:
     """Fetch a file, or a folder with everything below; `destination` None writes one file to stdout.
 
     `at_ns`: as it was at that time, in nanoseconds since 1970. `into`: a file goes into `destination`, which must be a
     folder. `exact`: what has the wrong type is renamed, and folders lose extended attributes that the library lacks.
+    `on_long_wait`: see `Fetcher`.
 
     A file that fails does not keep the others of its folder from being fetched. Raises: NotFound, Refused, and for a
     single file as `fetch_file`.
@@ -98,7 +100,7 @@ async def get_path(
     began = clock.monotonic()
     async with open_read_side(home, clock) as side:
         side.fetcher.catch_up_seconds = CATCH_UP_SECONDS
-        side.fetcher.is_patient = True
+        side.fetcher.is_patient, side.fetcher.on_long_wait = True, on_long_wait
         is_returning_home = is_returning(home.database)
         tree: FileTree = side.reader.tree if at_ns is None else PastTree(side.reader, at_ns, clock.wall())
         node = tree.resolve(path, owner or None)
@@ -266,6 +268,8 @@ class _Copy:
                 taken=self._taken,
             )
         except CollectiveError as error:
+            if isinstance(error, Unreachable) and not error.hint:
+                error.hint = "when that home is back, type the same command again: it keeps what has arrived"
             self._errors[node.ino] = self._result.failures.add(target, error)
             return
         if node.mode & SET_ID_BITS:

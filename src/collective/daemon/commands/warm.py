@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -40,7 +40,9 @@ class WarmResult:
     failures: Failures = field(default_factory=Failures)
 
 
-async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock: Clock) -> WarmResult:
+async def warm_path(
+    home: Home, path: bytes, owner: str, advance: Advance, clock: Clock, on_long_wait: Callable[[str], None]
+) -> WarmResult:
     """Fetch the file, or all files of the folder. Raises: Misconfigured (no mount has a cache, or its disk fails), Full
     (it is too small), NotFound, Refused."""
     folder, limit_bytes = _cache_of(home)
@@ -49,7 +51,7 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
         open_read_side(home, clock) as side,
         open_disk_cache(home, side, folder, limit_bytes, keeps=True) as cache,
     ):
-        side.fetcher.is_patient = True
+        side.fetcher.is_patient, side.fetcher.on_long_wait = True, on_long_wait
         wanted = Spool(home.path, _contents(side, path, owner, result))
         needed = sum(content.size_bytes for _, content in wanted)
         if needed > (most_bytes := limit_bytes - limit_bytes // KEPT_PART):

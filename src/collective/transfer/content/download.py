@@ -56,7 +56,9 @@ STALLED_SECONDS = 2.5  # then probes count a read as failed; at a home without p
 MOST_FAILURES = 1024  # that probes remember: more than there are players
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
 HUNG_DISK_SECONDS = 600.0  # after a read has waited in vain for a busy disk, none waits for that member's for so long
-ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
+ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket, or was lost
+RETURN_SECONDS = 120.0  # for a router to restart, and dynamic DNS to follow
+LONG_WAIT_SECONDS = 5.0  # then the user is told
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # no limit in effect: a near home has no line to fill
 FIRST_AHEAD_BYTES = MIB * 5 // 8  # what players read before they show the first picture, and media servers too
@@ -90,6 +92,7 @@ class Fetcher:
     cache: DiskCache | None = None
     catch_up_seconds: float = 0.0  # how long `wait_for_holder` goes on, for all versions together
     is_patient: bool = False  # for commands: no player waits, and they do not repeat a read as mounts do
+    on_long_wait: Callable[[str], None] = lambda domain: None  # called at each attempt to reach a lost holder
 
     def __post_init__(self) -> None:
         self.tracker = HolderTracker(self.provider, self.connections, self.own_domain, self.clock, self.observer)
@@ -99,6 +102,7 @@ class Fetcher:
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.tracker.back_off, reason=SILENT))
         self.failed_at = BoundedMap[bytes, tuple[int, int, int]](MOST_FAILURES)  # version -> chunk, segment, bytes
+        self.given_up: set[str] = set()  # members that did not return in time: the other files do not wait again
         self.hung_until: dict[str, float] = {}  # by member, monotonic
         self._silent = BoundedMap[frozenset[str], float](MOST_FAILURES)  # holders -> monotonic time until
 
@@ -190,6 +194,7 @@ class VersionSource:
         if not is_intact or self._layout.size_bytes != reference.size_bytes:
             raise Corrupt("the version's layout is not the one its name leads to")
         self._holders = VersionHolders(reference, fetcher.reader, fetcher.tracker)
+        self._unreachable: set[str] = set()  # holders, when all failed last
         self._pages = VersionPages(reference, store_key, self._layout)
         self.layout = self._pages.shape
         self._cached: CachedVersion | None = None
@@ -239,16 +244,30 @@ class VersionSource:
         self._holders.begin_with(ahead.issuer, ahead.ticket)
         self._learn(ahead.issuer, ahead.ticket, ahead.encrypted)
 
-    async def wait_for_holder(self) -> bool:
-        """Give a holder that refused a ticket a moment to get the entry that it may lack; whether to ask again."""
+    async def wait_for_holder(self, waited_seconds: float) -> bool:
+        """Pause after a read has failed, if asking again may help; whether it may."""
+        if may_help := self._may_catch_up() or self._may_return(waited_seconds):
+            await asyncio.sleep(ASK_AGAIN_SECONDS)
+        return may_help
+
+    def _may_catch_up(self) -> bool:
+        """A holder that refused a ticket may lack an entry that is on its way."""
         fetcher, now = self._fetcher, self._fetcher.clock.monotonic()
         if not any(holder.refuses_ticket for holder in self._holders.all()):
             return False
         fetcher.first_refused_at = min(fetcher.first_refused_at, now)
-        if now >= fetcher.first_refused_at + fetcher.catch_up_seconds:
+        return now < fetcher.first_refused_at + fetcher.catch_up_seconds
+
+    def _may_return(self, waited_seconds: float) -> bool:
+        """A command waits for a holder that it lost on the way, but not for one that was away from the start."""
+        fetcher = self._fetcher
+        lost = [domain for domain in self._unreachable - fetcher.given_up if fetcher.served[domain]]
+        if not fetcher.is_patient or waited_seconds >= RETURN_SECONDS:
+            fetcher.given_up.update(lost)
             return False
-        await asyncio.sleep(ASK_AGAIN_SECONDS)
-        return True
+        if lost and waited_seconds >= LONG_WAIT_SECONDS:
+            fetcher.on_long_wait(min(lost))
+        return bool(lost)
 
     def _is_distant_film(self, holder: Holder) -> bool:
         """Such a file gets no bytes with its ticket: players need more, and request all of it at once."""
@@ -306,7 +325,7 @@ class VersionSource:
 
         if (failures := await HedgedRequest(self._tracker, self._holders, None).run(ask, accept)) is None:
             return
-        reasons = [f"{domain}: {error.message}" for domain, error in failures.items()]
+        reasons = self._note_failures(failures)
         self._check_right()
         if self._cached is None or not await self._cached.load_page(index, is_last=True):
             raise Unreachable(
@@ -495,7 +514,7 @@ class VersionSource:
 
     def _read_error(self, failures: dict[str, CollectiveError]) -> CollectiveError:
         """What a reader gets when all holders have failed."""
-        reasons = [f"{domain}: {error.message}" for domain, error in failures.items()]
+        reasons = self._note_failures(failures)
         lacks = [isinstance(error, Corrupt | NotFound) for error in failures.values()]
         message = f"no holder gave the bytes: {'; '.join(reasons) or 'no member holds them'}"
         whole = self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id)
@@ -510,6 +529,11 @@ class VersionSource:
             away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long
             message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
         return Unreachable(message, away_seconds=away_seconds)
+
+    def _note_failures(self, failures: dict[str, CollectiveError]) -> list[str]:
+        """Remember which holders could not be reached; returns each one's reason."""
+        self._unreachable = {domain for domain, error in failures.items() if isinstance(error, Unreachable)}
+        return [f"{domain}: {error.message}" for domain, error in failures.items()]
 
     def _away_seconds(self, reasons: list[str]) -> float:
         """For how long the holders have been away that failed for these reasons."""
