@@ -182,6 +182,8 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
         async with open_remote_control(laptop, "laptop", SystemClock()) as calls:
             assert "node-01" in (await calls.call(control_pb2.StatusRequest(), control_pb2.StatusReply)).json
         assert (announced.call_count, lookup.call_count) == (searches, lookups)
+        async with open_remote_control(laptop, "laptop", SystemClock()):
+            assert announced.call_count == searches, "what was found is remembered"
         laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{free_ports(1)[0]}")]})
 
 

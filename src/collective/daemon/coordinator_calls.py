@@ -80,9 +80,15 @@ async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
 
 @contextlib.asynccontextmanager
 async def over_network(
-    credentials: Credentials, trust: TrustStore, places: Sequence[str], connect_seconds: float, service: str = "Control"
+    credentials: Credentials,
+    trust: TrustStore,
+    places: Sequence[str],
+    connect_seconds: float,
+    service: str = "Control",
+    on_found: Callable[[str], None] = lambda place: None,
 ) -> AsyncIterator[CoordinatorCalls]:
-    """As the component that `credentials` belong to, at whichever place connects first. Raises: Unreachable."""
+    """As the component that `credentials` belong to, at whichever place connects first; `on_found` is told which.
+    Raises: Unreachable."""
     from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
     from collective.net.rpc.client import Channels
 
@@ -91,6 +97,7 @@ async def over_network(
     channels = Channels(credentials, trust, connector)
     try:
         place = await channels.first_place(coordinator, places, connect_seconds)
+        on_found(place)
         unary, stream = partial(channels.unary, coordinator, place), partial(channels.stream, coordinator, place)
         yield CoordinatorCalls(unary, stream, service)
     finally:

@@ -12,8 +12,9 @@ from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import Misconfigured
+from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.certificates import renew_if_ended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
@@ -25,10 +26,13 @@ from collective.net.dns import places_in_dns
 from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
+from collective.wire import feed_pb2
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0
 PROBE_SECONDS = 2.0
+FIRST_PAUSE_SECONDS = 5.0  # before a search: a coordinator that restarts is back sooner
+LAST_PAUSE_SECONDS = 30.0
 
 
 @dataclass
@@ -37,15 +41,33 @@ class CoordinatorSearch:
 
     home: HomeFolder
     domain: str
-    _tries: int = 0
+    _pause: Backoff | None = None  # until the next search; None while the coordinator answers
 
     async def places(self) -> Sequence[str]:
-        """HOST:PORT of the coordinator's gRPC ports as last published. Every tenth call also asks mDNS and DNS."""
-        last_places = [endpoint.grpc for endpoint in Home(self.home.path).saved_peers().get(self.domain, [])]
-        self._tries += 1
-        if last_places and self._tries % 10 != 0:
+        """HOST:PORT of the coordinator's gRPC ports as last known. Until one is `found`, mDNS and DNS are asked too,
+        after growing pauses."""
+        now, last_places = asyncio.get_running_loop().time, [endpoint.grpc for endpoint in self._saved()]
+        if self._pause is None:
+            self._pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
+            self._pause.begin(now())
+        if last_places and not self._pause.is_over(now()):
             return last_places
-        return await self._search(last_places)
+        places = await self._search(last_places)
+        self._pause.begin(now())
+        return places
+
+    def found(self, place: str) -> None:
+        """The coordinator has answered there. A new place replaces the last one that was found; those of the enrolment,
+        which name a data port, stay."""
+        self._pause = None
+        home = Home(self.home.path)
+        with contextlib.suppress(CollectiveError, OSError):  # it is searched for again
+            saved = self._saved()
+            if not home.is_made and all(end.grpc != place for end in saved):  # else a coordinator writes the file
+                home.save_peers({self.domain: [feed_pb2.Endpoint(grpc=place), *(end for end in saved if end.lane)]})
+
+    def _saved(self) -> list[feed_pb2.Endpoint]:
+        return Home(self.home.path).saved_peers().get(self.domain, [])
 
     async def places_for_one_try(self) -> Sequence[str]:
         """As `places`, for a command: it searches at once when no known address accepts a connection."""
@@ -90,8 +112,9 @@ async def open_remote_control(home: HomeFolder, name: str, clock: Clock) -> Asyn
     domain = credentials.identity.member_domain
     trust = TrustStore(credentials.root, domain)
     trust.add_member(credentials.member_ca)
-    places = await CoordinatorSearch(home, domain).places_for_one_try()
+    search = CoordinatorSearch(home, domain)
+    places = await search.places_for_one_try()
     await renew_if_ended(credentials, home.identity, places, clock)
     trust.set_root(credentials.root)
-    async with over_network(credentials, trust, places, GREETING_SECONDS) as calls:
+    async with over_network(credentials, trust, places, GREETING_SECONDS, on_found=search.found) as calls:
         yield calls

@@ -86,8 +86,8 @@ async def run_node(
     policy = NodePolicy(member_domain=own.member_domain)
     dial = Dialer(credentials, trust, PathTable(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
     coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
-    places = fixed_places(coordinator) if coordinator else _search(home, credentials)
-    registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)
+    places, on_found = _coordinator_places(home, own.member_domain, coordinator)
+    registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer, on_found)
 
     async def limit_stop() -> None:
         await stop.wait()
@@ -189,10 +189,14 @@ async def _scrub(scrubber: Scrubber, note: Path, clock: Clock, observer: Observe
         keep_position()
 
 
-def _search(home: HomeFolder, credentials: Credentials) -> Places:
+def _coordinator_places(home: HomeFolder, domain: str, named: str | None) -> tuple[Places, Callable[[str], None]]:
+    """Where to look for the coordinator, and whom to tell where it answered."""
+    if named:
+        return fixed_places(named), lambda place: None
     from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it
 
-    return CoordinatorSearch(home, credentials.identity.member_domain).places
+    search = CoordinatorSearch(home, domain)
+    return search.places, search.found
 
 
 def reserve_bytes(storage_bytes: int, disk_bytes: int) -> int:

@@ -65,6 +65,7 @@ class Registration:
     identity: Path
     clock: Clock
     observer: Observer
+    on_found: Callable[[str], None] = lambda place: None  # called with the one of the `places` that answered
     _reported: set[str] = field(default_factory=set)  # what does not work, each once
 
     @property
@@ -97,6 +98,7 @@ class Registration:
                     hint = f"start it with --lane 0.0.0.0:{port}"
                     self._report("node.not_reachable", f"its coordinator cannot reach it at {host}", hint)
             registered = True
+            self.on_found(place if place in known else known[0])
             if connection is None:
                 await asyncio.sleep(POLL_SECONDS)
                 continue
