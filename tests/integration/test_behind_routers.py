@@ -100,6 +100,18 @@ def copy_film(owner: Home, host: Home, folder: Path) -> None:
 
 
 @pytest.mark.timeout(200)
+def test_a_home_in_the_same_house_joins_without_hairpin_nat(federation: Federation, network: Network) -> None:
+    alice = behind_router(federation, network, "alice")
+    public_address = network.hosts["alice"].public_address
+    found(alice, "--endpoint", f"direct:{public_address}:8001")
+    bob = federation.home("bob", prefix=network.second_machine("alice").prefix)
+    subprocess.run([*alice.prefix, "ip", "addr", "add", "192.168.1.12/32", "dev", "eth1"], check=True)  # for mDNS
+    alice.start()
+    join(bob, alice, public_address)
+    assert "bob" in alice.ok("federation", "members").out
+
+
+@pytest.mark.timeout(200)
 def test_one_forwarded_port_carries_copies_both_ways(federation: Federation, network: Network, tmp_path: Path) -> None:
     """alice's router forwards 8001, bob's nothing. bob's only storage node is a second machine."""
     alice, bob = (behind_router(federation, network, name) for name in ("alice", "bob"))

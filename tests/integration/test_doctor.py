@@ -9,7 +9,8 @@ import pytest
 from support.homes import Federation, Home, wait_for
 from support.networks import Network, require_namespaces
 
-from collective.cli.doctor import _other_ports
+from collective.cli.doctor import _other_ports, _router
+from collective.daemon.router_ports import BEHIND_ANOTHER
 from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.timeout(300)
@@ -65,6 +66,14 @@ def test_doctor_names_a_member_whose_name_does_not_resolve(federation: Federatio
         federation.connected()
         (check,) = wait_for(lambda: checks(alice, "DNS"), "the name to be looked up")
         assert check["message"] == "bob.media.collective at bob.invalid:8001: cannot be looked up: DNS gives no answer"
+
+
+def test_behind_two_routers_the_outer_one_is_named_until_a_member_gets_through() -> None:
+    reach = control_pb2.CheckReachReply(router_asked=True, router_problem=f"192.168.0.2: {BEHIND_ANOTHER}")
+    place = reach.answers.add(member="bob").places.add(calls_reason="no answer")
+    assert [(check.state, "outer router" in check.mend) for check in _router(reach)] == [("warning", True)]
+    place.calls_reason = ""
+    assert [check.state for check in _router(reach)] == ["ok"]
 
 
 def test_a_forwarded_port_is_named_only_while_nobody_reaches_it() -> None:

@@ -16,6 +16,7 @@ from collective.core.sizes import format_span
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
+from collective.daemon.router_ports import BEHIND_ANOTHER
 from collective.daemon.runtime import SystemClock
 from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
@@ -96,7 +97,14 @@ def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:
 
 
 def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
-    if reach.router_asked and reach.router_problem:
+    if reach.router_asked and BEHIND_ANOTHER in reach.router_problem:
+        mend = (
+            "forward port 8001 in the outer router to this one, and name the public address in `network.endpoints`;"
+            " if the outer one is your provider's (CGNAT), another home has to be reachable"
+        )
+        is_reached = any(not place.calls_reason for answer in reach.answers for place in answer.places)
+        yield Check("router", "ok" if is_reached else "warning", reach.router_problem, "" if is_reached else mend)
+    elif reach.router_asked and reach.router_problem:
         mend = "switch on UPnP or NAT-PMP in the router's settings, or forward port 8001 there"
         yield Check("router", "warning", f"it opens no ports: {reach.router_problem}", mend)
     elif reach.router_asked:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import sys
 from collections.abc import Sequence
@@ -13,7 +14,7 @@ from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED
 from collective.cli.invites import grant_words
 from collective.cli.printing import ask, confirmed, note, say
 from collective.core.address import member_identity, named_member, validate_label
-from collective.core.errors import Misconfigured, Refused, Unreachable
+from collective.core.errors import CollectiveError, Misconfigured, Refused, Unreachable
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
 from collective.daemon.joining import (
@@ -104,9 +105,19 @@ def find_code(keys: InviteKeys, places: Sequence[str], purpose: str, *, asks: bo
     except Unreachable as error:
         if purpose == "component" or all(map(_is_near, places)):
             raise
-        raise Unreachable(error.message, f"{(error.hint or NOBODY_REACHED).rstrip('.')}. {LET_SOMEBODY_IN}") from error
+        if (nearby := _look_up_nearby(keys)) is None:
+            hint = f"{(error.hint or NOBODY_REACHED).rstrip('.')}. {LET_SOMEBODY_IN} In the same house, add --via HOST."
+            raise Unreachable(error.message, hint) from error
+        code = nearby
     code.offer.check_purpose(purpose)
     return code
+
+
+def _look_up_nearby(keys: InviteKeys) -> KnownCode | None:
+    """Ask the homes on the own network: many routers forward no port for a caller inside (no hairpin NAT)."""
+    with contextlib.suppress(CollectiveError):
+        return run(look_up(keys, _search("", asks=False), SystemClock()))
+    return None
 
 
 def _search(purpose: str, *, asks: bool) -> list[str]:

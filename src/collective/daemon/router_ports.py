@@ -36,6 +36,7 @@ LAST_PAUSE_SECONDS = 1800.0  # between questions to a router that has never open
 UPNP_SECONDS = 20.0  # for its search, and some ten questions to a slow router
 WITHDRAW_SECONDS = 5.0  # a coordinator that stops waits no longer
 MAX_UPNP_ANSWER_BYTES = 16 << 10
+BEHIND_ANOTHER = "it stands behind another router"
 
 
 @dataclass
@@ -127,7 +128,7 @@ class RouterPorts:
                 problems.append(error.message)
         for opened in self._opened.values():
             if (address := opened[0].external_address) and not is_public(address):
-                problems.append(f"the router's own address is {address}: it stands behind another router")
+                problems.append(f"the router's own address is {address}: {BEHIND_ANOTHER}")
         problem = "" if self.endpoints() else "; ".join(problems) or "no member reported this home's public address"
         if problem not in ("", self.problem):
             self.observer.info("router.no_ports", reason=problem)

@@ -241,8 +241,8 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
             yield Finding(
                 "warning",
                 f"{domain} cannot be reached",
-                f"{dialled}collective ping {member_identity(domain)} tries it now; if it has a new address, name that"
-                " in `network.peers` of config.json",
+                f"{dialled}collective ping {member_identity(domain)} tries it now; if it has a new address that its"
+                " dynamic DNS lacks, name that in `network.peers` of config.json",
                 "member-down",
                 domain,
             )

@@ -34,6 +34,7 @@ OP_PRIORITIZE_CHACHA = 1 << 21  # of OpenSSL, without a name in Python: a client
 NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
 NOT_TLS = ("wrong version number", "record layer failure")  # the second since OpenSSL 3.2
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
+MOVED_HINT = "check the address and port, and that dynamic DNS has the present address of that home"
 NO_DNS_ANSWER = "cannot be looked up: DNS gives no answer"
 STALLS = "accepts the connection, but did not answer in time"
 STALL_HINT = "that machine hangs, or the line is very slow or loses packets"
@@ -188,11 +189,11 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
         when = "has ended" if error.verify_code == HAS_EXPIRED else "has not begun"
         return Refused(f"{who} shows a certificate that {when}", "compare the clocks of both machines")
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Refused(f"{who} shows a certificate that is not of this federation: {error.verify_message}")
+        return Refused(f"{who} shows a certificate that is not of this federation: {error.verify_message}", MOVED_HINT)
     if isinstance(error, ssl.SSLError) and error.reason and ("ALERT" in error.reason or "CERT" in error.reason):
         return Refused(f"{who} refused the connection: {error.reason.lower().replace('_', ' ')}")
     if isinstance(error, ssl.SSLError) and any(words in str(error) for words in NOT_TLS):
-        hint = "check the address and port; a hotel's network may show its login page instead"
+        hint = f"{MOVED_HINT}; a hotel's network may show its login page instead"
         return Unreachable(f"cannot reach {who}: another program answers there, without TLS", hint)
     if isinstance(error, TimeoutError):
         return Unreachable(f"{who} did not answer in time", SILENT_HINT)
