@@ -28,6 +28,7 @@ from collective.daemon.alert_senders import AlertSender, alert_senders
 from collective.daemon.config import load_coordinator_config
 from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.health_watch import AlertService
+from collective.daemon.web_requests import read_secret
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
 from collective.health.alerts import DueAlerts
@@ -381,3 +382,10 @@ async def test_a_slow_receiver_delays_no_other() -> None:
     service = AlertService("alice.media.collective", [AlertSender(name, send) for name in "AB"], {}, 600, SILENT)
     await service.look([HOSTILE], 0)
     assert await service.look([HOSTILE], 600)
+
+
+@pytest.mark.parametrize("secret", ["hunter2", "/hunter2", "/hunter2/Zm9v", "tk/hunter2"])
+def test_a_secret_in_place_of_its_file_is_not_repeated(secret: str) -> None:
+    with pytest.raises(CollectiveError, match="No such file") as raised:
+        read_secret(secret)
+    assert "hunter2" not in str(raised.value)

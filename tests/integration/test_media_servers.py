@@ -65,7 +65,7 @@ def server() -> Iterator[Server]:
 
 
 def test_servers_are_told_of_a_new_film(federation: Federation, server: Server, tmp_path: Path) -> None:
-    """Once for several films, with the paths as each server sees them, and the token from its file."""
+    """Once for several films, with the paths as each server sees them, and the token from its file or URL."""
     alice = federation.found("alice")
     alice.start()
     bob = federation.join("bob")
@@ -75,7 +75,7 @@ def test_servers_are_told_of_a_new_film(federation: Federation, server: Server, 
     config = json.loads((bob.path / "config.json").read_text())
     config["notify"] = [
         {"type": "jellyfin", **common},
-        {"type": "plex", **common},
+        {"type": "plex", "url": f"{url}/?X-Plex-Token=SECRET", "seen_as": "/data"},
         {"type": "webhook", "url": f"{url}/hook"},
     ]
     (bob.path / "config.json").write_text(json.dumps(config))

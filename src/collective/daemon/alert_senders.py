@@ -26,6 +26,10 @@ from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secre
 from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port
 
+SMTP_HINTS: dict[type[Exception], str] = {
+    smtplib.SMTPAuthenticationError: "check user and password_file; many providers want a password made for one app",
+    smtplib.SMTPNotSupportedError: "name a port with TLS and a login, usually 587 or 465",
+}
 SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
 
 
@@ -88,7 +92,8 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
             with suppress(OSError):  # the server has accepted the mail, however it ends the session
                 server.quit()
     except smtplib.SMTPException as error:
-        raise Refused(f"{config.server} did not take the mail: {_words(error)}") from error
+        hint = SMTP_HINTS.get(type(error), "")
+        raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:
         raise unreachable(config.server, error) from error
     return f"{config.server} refused {_reasons(refused)}" if refused else ""

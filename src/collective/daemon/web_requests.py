@@ -36,10 +36,11 @@ class WebAnswer(NamedTuple):
     def check(self) -> None:
         """Raises: Refused for a redirect or an error: the server did nothing."""
         if self.status >= HTTPStatus.MULTIPLE_CHOICES:
-            is_redirect = self.status < HTTPStatus.BAD_REQUEST
-            hint = (
-                "redirects are not followed: give the URL that it leads to, often with https://" if is_redirect else ""
-            )
+            hint = ""
+            if self.status < HTTPStatus.BAD_REQUEST:
+                hint = "redirects are not followed: give the URL that it leads to, often with https://"
+            elif self.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+                hint = "check the token in token_file, or the login in the URL"
             raise Refused(f"it answered {self.status} {self.reason}", hint)
 
 
@@ -94,16 +95,22 @@ def read_secret(path: str) -> str:
         hint = f"let the coordinator's or mount's user read it: sudo chown {os.geteuid()} {shlex.quote(path)}"
         raise Misconfigured(f"{path} cannot be read: this user may not", hint) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise Misconfigured(f"{path or 'password_file'} cannot be read", "name a file that holds it alone") from error
+        cause = error.strerror if isinstance(error, OSError) else "it is not text"
+        # the value may be the secret itself, and errors reach logs and the receivers of alerts
+        is_path = os.path.lexists(path) or (path.startswith("/") and os.path.isdir(Path(*Path(path).parts[:2])))
+        shown = path if is_path else "the password_file or token_file"
+        raise Misconfigured(f"{shown} cannot be read: {cause}", "name a file that holds it alone") from None
 
 
 def unreachable(where: str, error: OSError) -> CollectiveError:
     """What a connection that failed means for the owner."""
     cause = error.reason if isinstance(error, urllib.error.URLError) else error
+    hint = ""
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted ({cause.verify_message})"
+        hint = "use the name that its certificate has, and add a CA of your own with update-ca-certificates"
     elif isinstance(cause, ssl.SSLError) and cause.reason == "WRONG_VERSION_NUMBER":
         reason = "it does not begin with TLS at this port"
     else:
         reason = getattr(cause, "strerror", None) or str(cause)
-    return Unreachable(f"{where} cannot be reached: {reason}")
+    return Unreachable(f"{where} cannot be reached: {reason}", hint)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path, PurePosixPath
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from collective.catalog import Reader
 from collective.catalog.queries.changed_folders import ChangedFolders
@@ -30,6 +30,7 @@ from collective.mount import MountSettings, real_directory
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
 AGAIN_SECONDS = 60.0
+TOKEN_KEYS = ("x-plex-token", "api_key", "apikey")
 MOST_FOLDERS = 200  # more are replaced by their common ancestor
 NO_TEXT = re.compile("[\ud800-\udfff]")  # what `os.fsdecode` makes of bytes that are not UTF-8
 
@@ -90,6 +91,12 @@ class MediaServers:
                 elif folder.is_whole and top.startswith(folder.own_path + b"/"):
                     yield ""
 
+    def _name(self, server: MediaServerConfig) -> str:
+        """With host and port where several are of one type. The rest of a URL may be secret."""
+        if sum(other.type == server.type for other in self.servers) == 1:
+            return server.type
+        return f"{server.type} at {urlsplit(server.url).netloc.rpartition('@')[2]}"
+
     def _tell(self, server: MediaServerConfig, folders: set[str]) -> set[str]:
         """The notifications that the server has not received yet."""
         top = PurePosixPath(server.seen_as or self.settings.mountpoint)
@@ -101,7 +108,7 @@ class MediaServers:
         except CollectiveError as error:
             self.observer.warning("notify.failed", server=server.type, reason=error.message, hint=error.hint)
             reason = "; ".join(filter(None, [error.message, error.hint]))
-            self.failures[server.type, server.url] = f"{server.type} was not notified of new files: {reason}"
+            self.failures[server.type, server.url] = f"{self._name(server)} was not notified of new files: {reason}"
             return folders
         self.failures.pop((server.type, server.url), None)
         self.observer.info("notify.told", server=server.type, folders=len(paths))
@@ -121,7 +128,10 @@ def _as_text(folder: str) -> str:
 
 def tell(server: MediaServerConfig, folders: Sequence[str]) -> None:
     """Have a server look at these folders, named as it sees them. Raises: CollectiveError."""
-    url, token = server.url.rstrip("/"), read_secret(server.token_file) if server.token_file else ""
+    address, _, query = server.url.partition("?")
+    url, token = address.rstrip("/"), read_secret(server.token_file) if server.token_file else ""
+    if server.type != "webhook":  # users copy such URLs from the server's own pages
+        token = token or next((value for key, value in parse_qsl(query) if key.lower() in TOKEN_KEYS), "")
     match server.type:
         case "jellyfin":  # source: api.jellyfin.org, PostUpdatedMedia
             headers = {"Authorization": f'MediaBrowser Token="{token}"'}
