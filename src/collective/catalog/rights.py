@@ -78,11 +78,14 @@ class Revocation:
         if not withdrawn:
             raise NotFound(
                 f"{pattern} was granted nothing like that in {path_text(self.path)}",
-                "`collective datastore show` lists the grants of a DataStore",
+                "`collective datastore show` lists the grants of a DataStore; one to `*` may still give the right",
             )
         if is_checked:
             for _, reason in self._kept(reader, withdrawn, self._left(reader, withdrawn, changes), now):
-                raise Refused(f"{pattern} would keep that right: {reason}", "take that grant back first")
+                raise Refused(
+                    f"nothing was taken back, since {pattern} would keep that right: {reason}",
+                    "take that grant back first, or name only the other rights, such as write,delete,share",
+                )
         return withdrawn, changes
 
     def notes(self, reader: Reader, now: float) -> list[str]:
