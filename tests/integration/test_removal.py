@@ -74,6 +74,34 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
     assert "member already" in again.err or "removed" in again.err
 
 
+@pytest.mark.long
+def test_both_homes_say_what_a_removal_leaves(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    for owner, path, replicas, other in (
+        (alice, "/copied", "2", bob),
+        (alice, "/far", "1", bob),
+        (bob, "/bobs", "1", alice),
+    ):
+        (tmp_path / "film").write_text(path * 2000)
+        owner.ok("datastore", "create", path, "--replicas", replicas)
+        owner.ok("datastore", "grant", path, "read,write", f"{other.name}@media.collective")
+        owner.ok("put", tmp_path / "film", f"{path}/film", "--level", "two" if replicas == "2" else "local")
+        wait_for(lambda other=other, path=path: other.run("ls", path).out == "film\n", "the film to show")
+
+    said = alice.ok("federation", "remove", "bob", "--now").out
+    assert "/copied: its home has copies and the key" in said
+    assert "/far: its home" not in said
+    assert "collective datastore adopt /bobs" in alice.run("put", tmp_path / "film", "/bobs/new").err
+    wait_for(lambda: "this home was removed" in bob.run("status").out, "bob's status to say so")
+    assert "nothing changes at other homes" in bob.ok("datastore", "revoke", "/bobs", "alice@media.collective").err
+    refused = bob.run("get", "/far/film", tmp_path / "got")
+    assert (refused.code, "was removed" in refused.err) == (1, True)
+
+
 def test_a_machine_is_withdrawn(federation: Federation, tmp_path: Path) -> None:
     """A lost laptop asks nothing more, and its name may be given again."""
     alice = federation.found("alice")

@@ -153,6 +153,11 @@ class RemovalService:
                 yield from (f"{path}: {line}" for line in self._left_behind(store, others))
             if store.owner == self.catalog.own_domain or (not store.is_deleted and store.owner in {domain, *others}):
                 yield from (f"{path}: {line}" for line in self._last_copies(store, domain, others, unconfirmed))
+            if store.owner == self.catalog.own_domain and self._has_readable_copies(store, domain):
+                yield (
+                    f"{path}: its home has copies and the key, and can go on reading them. An unchanged program"
+                    " stops if you revoke its right first, while it is connected"
+                )
         if len(others) > 1 and self.is_only_relay(domain):
             yield (
                 "no other home can be dialled from here: the remaining ones may lose each other, and the copies at"
@@ -170,6 +175,10 @@ class RemovalService:
         if domain in {founder, *self.catalog.reader.root_state().deputies}:
             yield "it keeps its copy of the root key, which admits members: if you distrust it, found a new federation"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
+
+    def _has_readable_copies(self, store: DataStore, domain: str) -> bool:
+        copies = self.catalog.file_counts.of(store.feed_id).copies
+        return domain in key_recipients(self.catalog.reader, store) and any(domain in one.holders for one in copies)
 
     def _last_copies(self, store: DataStore, domain: str, others: Set[str], unconfirmed: Set[str]) -> Iterator[str]:
         """The files of a DataStore that may lose their last copy with that member."""

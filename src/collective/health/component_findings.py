@@ -257,6 +257,13 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
             )
 
 
+def shut_out_finding(reader: Reader, peers: Mapping[str, PeerState]) -> Finding | None:
+    """That the other homes refuse this one. None while any is connected, since a single member may lie."""
+    if any(peer.connected for peer in peers.values()):
+        return None
+    return next((finding for finding in peer_findings(reader, peers, set()) if finding.kind in SHUT_OUT), None)
+
+
 def member_node_findings(silent_nodes: Mapping[str, Sequence[str]]) -> Iterable[Finding]:
     """`silent_nodes`: addresses by member, of other homes that hold copies and say that these do not answer."""
     for domain, addresses in sorted(silent_nodes.items()):

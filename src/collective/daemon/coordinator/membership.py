@@ -25,7 +25,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
-from collective.health.component_findings import SHUT_OUT, peer_findings
+from collective.health.component_findings import shut_out_finding
 from collective.mount.journal.directory import unreadable_notes
 from collective.net.calls import ADMIT, PING
 from collective.net.methods import Caller, Handler
@@ -114,11 +114,8 @@ class Membership:
         self, invites: InviteCommands, gossip: GossipDriver, caller: Caller, request: admission_pb2.CreateInviteRequest
     ) -> admission_pb2.CreateInviteReply:
         """Raises: Refused if the other homes refuse this one, since they would refuse its invite too."""
-        peers = gossip.states(with_lag=False)
-        if not any(peer.connected for peer in peers.values()):  # else one lying member could stop invites
-            for finding in peer_findings(self._context.catalog.reader, peers, set()):
-                if finding.kind in SHUT_OUT:
-                    raise Refused(finding.message, finding.mend)
+        if finding := shut_out_finding(self._context.catalog.reader, gossip.states(with_lag=False)):
+            raise Refused(finding.message, finding.mend)
         return await invites.create(caller, request)
 
     def _endpoints_for_machines(self) -> list[feed_pb2.Endpoint]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import cached_property
+from typing import Any
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
@@ -38,6 +39,7 @@ from collective.health.component_findings import (
     page_backup_findings,
     replaced_words,
     separate_bucket_notes,
+    shut_out_finding,
     who_replaced,
 )
 from collective.health.expected_absence import parse_machine_names
@@ -47,7 +49,7 @@ from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
 from collective.mount.journal.directory import unreadable_journals
 from collective.net.data.responses import DataHandler
-from collective.net.methods import COORDINATOR_DATA, Handler, guarded
+from collective.net.methods import COORDINATOR_DATA, Caller, Handler, guarded
 from collective.net.processor import lacks_aes
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.data_calls import data_calls
@@ -112,6 +114,17 @@ class CoordinatorServices:
         refusing = who_replaced(self.context.own.member_domain, self.gossip.states(with_lag=False))
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 
+    def _noting_shut_out(self, handler: Handler) -> Handler:
+        """For a change of rights, whose reply has notes: the user must not believe that it holds elsewhere."""
+
+        async def handle(caller: Caller, request: Any) -> Any:
+            reply = await handler(caller, request)
+            if finding := shut_out_finding(self.context.catalog.reader, self.gossip.states(with_lag=False)):
+                reply.notes.append(f"{finding.message}: nothing changes at other homes, which keep their rights")
+            return reply
+
+        return handle
+
     def handlers(self) -> Mapping[str, Handler]:
         """What answers other members, own components and the owner's commands, by method; `net/methods` says who may
         call it."""
@@ -154,9 +167,9 @@ class CoordinatorServices:
             "ShowDataStore": commands.show_datastore,
             "RenameDataStore": commands.rename_datastore,
             "AdoptDataStore": commands.adopt_datastore,
-            "DeleteDataStore": commands.delete_datastore,
-            "GrantRights": grants.grant,
-            "RevokeRights": grants.revoke,
+            "DeleteDataStore": self._noting_shut_out(commands.delete_datastore),
+            "GrantRights": self._noting_shut_out(grants.grant),
+            "RevokeRights": self._noting_shut_out(grants.revoke),
             "PlanRevocation": grants.plan_revocation,
             "ExplainRight": grants.explain,
             "BeginUpload": paths.begin_upload,

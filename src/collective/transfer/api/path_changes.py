@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import errno
 import posixpath
+import shlex
 import stat
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -405,6 +406,10 @@ class PathChangeService:
 
     def _check_may_write(self, store: DataStore, path: bytes) -> None:
         """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
+        if store.is_orphaned:
+            top = path_text(store.path_before)
+            hint = f"whoever may read it can take it over: collective datastore adopt {shlex.quote(top)}"
+            raise Refused(f"{top} cannot be changed: its owner {store.owner} was removed", hint)
         if not self.numbers.may_write(store, path):
             raise Refused(
                 f"{self.own_address.domain} may not write to {path_text(store.path)} of {store.owner}",

@@ -22,7 +22,7 @@ from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, read_
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable, names_removal
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
     ENCRYPTED_SEGMENT_BYTES,
@@ -531,7 +531,11 @@ class VersionSource:
         return Unreachable(message, away_seconds=away_seconds)
 
     def _note_failures(self, failures: dict[str, CollectiveError]) -> list[str]:
-        """Remember which holders could not be reached; returns each one's reason."""
+        """Remember which holders could not be reached; returns each one's reason. Raises: Refused if all answered that
+        this home was removed, which no wait changes."""
+        own = self._fetcher.own_domain
+        if failures and all(names_removal(error.message, own) for error in failures.values()):
+            raise Refused(f"{own} was removed from the federation", "`collective status` says how to come back")
         self._unreachable = {domain for domain, error in failures.items() if isinstance(error, Unreachable)}
         return [f"{domain}: {error.message}" for domain, error in failures.items()]
 
