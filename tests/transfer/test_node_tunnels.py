@@ -1,12 +1,17 @@
-"""Tunnels that cannot be opened, and those to a home that does not know the method for them."""
+"""Tunnels that cannot be opened or are lost, and those to a home that does not know the method for them."""
 
 import asyncio
 import socket
+from contextlib import asynccontextmanager, suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from simulation.loop import VirtualLoop
+from support.sockets import drop_arriving_packets
 
 from collective.core.errors import Full, Unreachable
+from collective.core.tasks import end_all
+from collective.net.data import silence
 from collective.net.data.arrivals import greeting
 from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
@@ -69,3 +74,71 @@ async def test_another_indirect_path_is_tried_when_no_further_hole_can_be_punche
         with await _open(calls, BOB, f"node-01@{BOB}"), server.accept()[0] as arrived:
             assert arrived.recv(100) == greeting(bytes(16))
     assert [call.args[1] for call in dial.await_args_list] == ["both-dial/data", "line/data"]
+
+
+@asynccontextmanager
+async def open_tunnel():
+    """The own node's socket, and that of bob's coordinator."""
+    calls = Mock(call_by_data=AsyncMock(return_value=Mock(token=bytes(16))))
+    connector, loop = Connector(), asyncio.get_running_loop()
+    calls.paths.connector = connector
+    with socket.create_server(("127.0.0.1", 0)) as server, tunnel_to(calls, BOB, f"node-01@{BOB}") as place:
+        server.setblocking(False)
+        calls.reached_at = lambda member: f"127.0.0.1:{server.getsockname()[1]}"
+        with await open_socket(*parse_host_port(place)) as node, (await loop.sock_accept(server))[0] as bob:
+            assert await loop.sock_recv(bob, 100) == greeting(bytes(16))
+            yield node, bob
+    await connector.close()
+
+
+async def ended(node):
+    with suppress(ConnectionResetError):
+        assert not await asyncio.wait_for(asyncio.get_running_loop().sock_recv(node, 1), 10)
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(silence, "UNACKNOWLEDGED_SECONDS", 0.3)
+    monkeypatch.setattr(silence, "UNACKNOWLEDGED_LOOK_SECONDS", 0.02)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_lost_tunnel_ends_and_one_that_nobody_reads_stays():
+    """The second is full before the first is lost, as when the receiver waits for its disk."""
+    loop, content = asyncio.get_running_loop(), bytes(32 << 20)
+    async with open_tunnel() as (node, bob), open_tunnel() as (waiting_node, slow_bob):
+        sending = asyncio.create_task(loop.sock_sendall(waiting_node, content))
+        drop_arriving_packets(bob)
+        while silence.report_of(slow_bob).quiet_seconds < 0.1:
+            await asyncio.sleep(0.01)
+        await loop.sock_sendall(node, b"a chunk")
+        await ended(node)
+        left = len(content)
+        while left and (part := await loop.sock_recv(slow_bob, 1 << 20)):
+            left -= len(part)
+        await end_all([sending])
+    assert not left
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_tunnel_that_is_lost_while_the_node_awaits_an_answer_ends():
+    async with open_tunnel() as (node, bob):
+        drop_arriving_packets(bob)
+        await ended(node)
+
+
+@pytest.mark.parametrize(("round_trip_seconds", "lost_seconds"), [(0.05, 4), (3.0, 12)])
+def test_a_full_buffer_gives_a_tunnel_more_time(monkeypatch, round_trip_seconds, lost_seconds):
+    """A long time without anything to acknowledge does not count."""
+    tcp = silence.TcpReport(round_trip_seconds=round_trip_seconds, taken_seconds=60, awaits_acknowledgement=True)
+    monkeypatch.setattr(silence, "report_of", lambda connection: tcp)
+
+    async def seconds_until_shutdown():
+        now, shut = asyncio.get_running_loop().time, asyncio.Event()
+        began = now()
+        silence.shut_down_when_lost(Mock(fileno=lambda: 3, shutdown=lambda how: shut.set()))
+        await shut.wait()
+        return now() - began
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(seconds_until_shutdown()) == pytest.approx(lost_seconds, abs=1)

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from simulation.loop import VirtualLoop
 from support.clocks import ManualClock
 from support.homes import wait_for
+from support.sockets import drop_arriving_packets
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
@@ -24,6 +25,7 @@ from collective.core.observe import SILENT
 from collective.core.tasks import end_all
 from collective.identity import ComponentKind
 from collective.net.data import arrivals as arrivals_module
+from collective.net.data import silence
 from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
@@ -189,6 +191,19 @@ async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> Non
         assert rest == bytes(5000)
     wanted = [call.args[0] for call in alice.pace.await_args_list]
     assert wanted == [len(HELLO), len(b"welcome"), 5000, 4000, 3000, 2000, 1000]
+
+
+async def test_a_relay_ends_a_connection_that_is_lost_beyond_it(
+    port: DataPort, alice: ReverseServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(silence, "UNACKNOWLEDGED_SECONDS", 0.1)
+    monkeypatch.setattr(silence, "UNACKNOWLEDGED_LOOK_SECONDS", 0.02)
+    line = BobsConnection(port)
+    await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
+    reply = await alice.forward(caller(f"coord@{CAROL}"), lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA))
+    drop_arriving_packets(line.opened[0])
+    with await port.connect(greeting(reply.token) + HELLO) as hers:
+        assert await received(hers, 100) == b""
 
 
 @pytest.mark.long
@@ -398,6 +413,20 @@ async def test_a_home_checks_its_router_while_a_reader_is_quiet() -> None:
             assert [bob._may_be_cut_off() for _ in range(3)] == [False, True, True]
             clock.advance(QUIET_READER_SECONDS)
             assert not bob._may_be_cut_off()
+
+
+async def test_a_home_checks_its_router_when_a_copy_stops_arriving() -> None:
+    """Not while it trickles in: the answer would wait in the sender's full buffer."""
+    bob = ReverseClient(cast(Any, None), dict, {}, lambda opened, member: None, ManualClock(), SILENT)
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as opened:
+        bob._end(ALICE, opened, lane_pb2.LINE_DATA)
+        with listener.accept()[0] as sender:
+            for size_bytes in (2 * READER_BYTES, READER_BYTES // 8):
+                for _ in range(size_bytes // 1024):
+                    sender.sendall(bytes(1024))
+                    opened.recv(1024, socket.MSG_WAITALL)
+                assert not bob._may_be_cut_off()
+            assert bob._may_be_cut_off()
 
 
 async def heard(told: bytes) -> tuple[str, int]:

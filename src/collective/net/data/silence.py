@@ -10,11 +10,14 @@ the ping with a reset.
 
 The times after the ping are the least ones. They grow with the round trip, which takes seconds behind a modem's full
 buffer: calls that are repeated there, and new connections, would keep it full.
+
+A connection that carries others' bytes has no pings. `shut_down_when_lost` judges it by TCP's acknowledgements alone.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import socket
 import struct
@@ -32,6 +35,8 @@ LOST_SECONDS = 3.0
 LOST_ROUND_TRIPS = 4  # a packet that is lost twice is sent again after one and three, and then answered
 MOST_ROUND_TRIP_SECONDS = 5.0  # full buffers of 2 s at both ends, over a satellite
 LOOK_SECONDS = 0.25  # between checks of a silent connection, which may recover
+UNACKNOWLEDGED_SECONDS = 4.0  # of a connection without pings; Linux has sent the packet five times by then
+UNACKNOWLEDGED_LOOK_SECONDS = 1.0  # a relay watches hundreds of them
 TICK_SECONDS = 0.02  # the kernel's times are no more exact
 FLOWING_BYTES = 4096  # more than the answers to pings, which a node with a hung disk still sends
 PACKET_BYTES = 1400
@@ -41,6 +46,7 @@ _TCP_INFO_BYTES = 232
 _UNACKED, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 52, 56, 68, 120, 144
 _RECEIVED, _OUT_OF_ORDER = 128, 224  # the second since Linux 5.4
 _VARIATION, _DELIVERED = 72, 192  # the second since Linux 4.18
+_PROBES, _SEND_WINDOW = 3, 228  # the first is one byte; the second since Linux 5.4
 
 
 class Step(Enum):
@@ -57,7 +63,8 @@ class TcpReport:
     """From TCP_INFO. `under_way`: some of our bytes are unsent or unacknowledged. `taken_bytes`: acknowledged so far;
     `taken_seconds`: since the last acknowledgement. `quiet_seconds`: since data last arrived in order.
     `received_bytes`: received in order. `early_packets`: received out of order. `taken_packets`: our packets delivered,
-    also out of order. `variation_seconds`: of the round-trip time."""
+    also out of order. `variation_seconds`: of the round-trip time. `awaits_acknowledgement`: of packets for which the
+    other side has room, or of repeated probes; not while bytes wait for the pacing or for a closed window."""
 
     under_way: bool = False
     taken_bytes: int = 0
@@ -68,6 +75,7 @@ class TcpReport:
     early_packets: int = 0
     taken_packets: int = 0
     variation_seconds: float = 0.0
+    awaits_acknowledgement: bool = False
 
     @property
     def longest_round_trip_seconds(self) -> float:
@@ -86,6 +94,7 @@ def report_of(connection: Any) -> TcpReport:
             struct.unpack_from("=I", tcp_info.ljust(_TCP_INFO_BYTES, b"\0"), at)[0]
             for at in (_UNACKED, _NOT_SENT, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _VARIATION, _DELIVERED, _OUT_OF_ORDER)
         )
+        has_window = any(tcp_info[_SEND_WINDOW : _SEND_WINDOW + 4])
         taken, received = (struct.unpack_from("=Q", tcp_info, at)[0] for at in (_ACKNOWLEDGED, _RECEIVED))
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
@@ -99,7 +108,30 @@ def report_of(connection: Any) -> TcpReport:
         early_packets=early,
         taken_packets=delivered,
         variation_seconds=variation / 1e6,
+        # one probe may be lost, and the next one of a closed window follows up to two minutes later
+        awaits_acknowledgement=(unacked > 0 and has_window) or tcp_info[_PROBES] > 1,
     )
+
+
+def shut_down_when_lost(connection: socket.socket) -> None:
+    """Watch a TCP socket until it is closed, and shut it down when what it sends is no longer acknowledged.
+
+    The other kernel acknowledges also while its program reads nothing. TCP_USER_TIMEOUT would end the connection then,
+    and does not grow with the round trip.
+    """
+    loop = asyncio.get_running_loop()
+
+    def look(awaited_since: float) -> None:
+        now, tcp = loop.time(), report_of(connection)
+        awaited_since = min(awaited_since, now) if tcp.awaits_acknowledgement else math.inf
+        lost_seconds = max(UNACKNOWLEDGED_SECONDS, LOST_ROUND_TRIPS * tcp.longest_round_trip_seconds)
+        if min(now - awaited_since, tcp.taken_seconds) >= lost_seconds:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        elif connection.fileno() >= 0:
+            loop.call_later(UNACKNOWLEDGED_LOOK_SECONDS, look, awaited_since)
+
+    look(math.inf)
 
 
 class Silence:

@@ -3,6 +3,9 @@
 own node --> local proxy --any path--> the member's coordinator --> its node
 
 TLS runs from node to node. The other end of the tunnel is in `reverse_server`.
+
+The own node sees only the loopback, where it can tell neither the round trip nor a dead line from a slow one. So the
+coordinator watches the path, and ends the tunnel when it is lost; the node then dials another.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.calls import OPEN_TUNNEL
 from collective.net.data.arrivals import greeting
+from collective.net.data.silence import shut_down_when_lost
 from collective.net.paths.connector import LOCAL_PROXY, PACED_BUFFER_BYTES, indirect_kind
 from collective.net.racing import closing_on_error
 from collective.net.tls import handshake_error, keep_socket_alive
@@ -24,6 +28,7 @@ from collective.wire import lane_pb2
 
 TCP_NOTSENT_LOWAT = 25  # Linux; a Python that was built with old headers lacks the name
 CALL_SECONDS = 5.0
+PROBE_SECONDS = 1  # the path may fail while the node only waits for an answer; a tunnel is seldom idle
 EMBEDDED_NODE = "node-01@"  # the only one for which earlier releases dial back
 
 
@@ -39,11 +44,15 @@ def tunnel_to(coordinators: PeerCalls, member: str, node_address: str) -> Iterat
         nonlocal cause
         cause = ""
         try:
-            return await _open(coordinators, member, node_address)
+            opened = await _open(coordinators, member, node_address)
         except (CollectiveError, OSError) as error:
             known = error if isinstance(error, CollectiveError) else handshake_error(error, member)
             cause = f"; the tunnel failed: {known.message}"
             raise
+        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+            opened.setsockopt(socket.IPPROTO_TCP, option, PROBE_SECONDS)
+        shut_down_when_lost(opened)
+        return opened
 
     with coordinators.paths.connector.proxy(connect) as place:
         try:

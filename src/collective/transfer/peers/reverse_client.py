@@ -1,7 +1,7 @@
 """Keeps reverse connections to the homes that this one can reach, and dials back when they ask.
 
     none --dialled, LANE_WAIT answered--> open --lost--> dialled again, at first at once, later less often
-                                           |--a path of this home failed, or a reader fell quiet--> LANE_WAIT again
+                                           |--a path of this home failed, or a transfer paused--> LANE_WAIT again
 
 It also asks those homes for hole punching or forwarding to a member that cannot be dialled (`reverse_server`).
 """
@@ -31,7 +31,7 @@ from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK
 from collective.net.data.arrivals import greeting
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
-from collective.net.data.silence import report_of
+from collective.net.data.silence import FLOWING_BYTES, PACKET_BYTES, report_of
 from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
 from collective.net.paths.connector import Connect, join
@@ -89,10 +89,10 @@ class ReverseClient:
     _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
     _kept: asyncio.Event = field(default_factory=asyncio.Event)  # wakes those who wait at each new connection
     _lost_at: float = -math.inf  # when a reverse connection ended last
-    _read_at: float = -math.inf  # when another home was last seen reading over one of `_ends`
+    _read_at: float = -math.inf  # when another home was last seen reading or sending a copy over one of `_ends`
     _stalled: int = 0  # how many of them were at the last look
-    # connections that this home opened because another one asked for them -> bytes that the other side acknowledged
-    _ends: WeakKeyDictionary[socket.socket, int] = field(default_factory=WeakKeyDictionary)
+    # connections that this home opened because another one asked for them -> bytes acknowledged, and bytes arrived
+    _ends: WeakKeyDictionary[socket.socket, tuple[int, int]] = field(default_factory=WeakKeyDictionary)
 
     @property
     def members(self) -> list[str]:
@@ -129,19 +129,22 @@ class ReverseClient:
 
     def _may_be_cut_off(self) -> bool:
         """Whether this home's router may have forgotten the connections that others asked for; a heartbeat would fail
-        only later. Either they have just stopped acknowledging bytes, or a reader is quiet: it may be resting, or its
-        requests no longer arrive, and it cannot open another connection until this home has."""
-        now, stalled, sent_bytes, is_sending = self.clock.monotonic(), 0, 0, False
-        for opened, before in list(self._ends.items()):
+        only later. Either they have just stopped acknowledging bytes, or a reader or the sender of a copy is quiet: it
+        may be resting, or its requests no longer arrive, and it cannot open another connection until this home has."""
+        now, stalled, sent_bytes, arrived_bytes, is_sending = self.clock.monotonic(), 0, 0, 0, False
+        for opened, (before, arrived_before) in list(self._ends.items()):
             report = report_of(opened)
             stalled += report.under_way and report.taken_bytes == before
             is_sending = is_sending or (report.under_way and report.taken_bytes != before)
             sent_bytes += max(0, report.taken_bytes - before)
-            self._ends[opened] = report.taken_bytes
+            arrived = report.received_bytes + report.early_packets * PACKET_BYTES
+            arrived_bytes += max(0, arrived - arrived_before)
+            self._ends[opened] = report.taken_bytes, arrived
         stalled_before, self._stalled = self._stalled, stalled
-        if sent_bytes >= READER_BYTES:
+        if max(sent_bytes, arrived_bytes) >= READER_BYTES:
             self._read_at = now
-        is_quiet = sent_bytes < READER_BYTES and not is_sending  # else a check would wait behind a full uplink
+        # else a check would wait behind a full uplink, of this home or the other
+        is_quiet = sent_bytes < READER_BYTES and not is_sending and arrived_bytes < FLOWING_BYTES
         return stalled > stalled_before or (is_quiet and now - self._read_at < QUIET_READER_SECONDS)
 
     async def forward_to(self, member: str, port: Port) -> socket.socket:
@@ -313,7 +316,7 @@ class ReverseClient:
 
     def _end(self, member: str, opened: socket.socket, port: Port) -> None:
         """Hand a connection to the own port that it is meant for. Raises: Full."""
-        self._ends[opened] = -1
+        self._ends[opened] = -1, 0
         self._look.set()
         if port in ADOPTED:
             self.adopt(opened, member)

@@ -37,6 +37,7 @@ from collective.net.calls import CALL_BACK, FORWARD, OPEN_TUNNEL, PUNCH_HOLE, PU
 from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
+from collective.net.data.silence import shut_down_when_lost
 from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
 from collective.net.paths.connector import Connect, join
@@ -177,7 +178,11 @@ class ReverseServer:
         if not self.pace.bytes_per_second:
             raise Refused("this home forwards nothing")
         connect = self._calling_back(request.member, CALL_BACK, lane_pb2.CallBackRequest(port=request.port))
-        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, partial(join, pace=self.pace)))
+        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, self._relay))
+
+    async def _relay(self, one: socket.socket, other: socket.socket) -> None:
+        shut_down_when_lost(other)  # the asker's TCP would see only a closed window
+        await join(one, other, self.pace)
 
     async def open_tunnel(self, caller: DataCaller, request: lane_pb2.OpenTunnelRequest) -> lane_pb2.OpenLineReply:
         """Carry bytes between the caller and a storage node of this home."""
