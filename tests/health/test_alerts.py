@@ -143,6 +143,7 @@ def test_the_problems_of_a_disk_are_not_over_because_it_died(subject: str) -> No
     [
         (("member-node-down", f"node-02@{BOB}"), ("member-down", BOB)),
         (("member-slow", BOB), ("member-down", BOB)),
+        (("copies-failing", BOB), ("member-down", BOB)),
         (("member-down", BOB), ("member-left", BOB)),
         (("copies-away", "/media"), ("unreadable", "/media")),
     ],

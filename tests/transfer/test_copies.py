@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -40,12 +40,14 @@ from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
+from collective.gossip import State
 from collective.health.access_document import access_document
 from collective.identity import open_ticket
 from collective.net.paths.table import PathTable
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
+from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.record import EmbeddedNode
@@ -716,6 +718,57 @@ async def test_a_file_that_left_for_an_absent_home_holds_up_no_other_copy(
     monkeypatch.setattr(Holder, "ready", AsyncMock(side_effect=Unreachable("it does not answer")))
     await world.rounds(world.maker())
     assert copies_to_send(alice) == [(store_id, left, BOB)]
+
+
+@pytest.mark.parametrize("end", ["it arrives", "a chunk arrives", "none is due", "down", "full", "refusing"])
+async def test_status_warns_while_no_copy_gets_through(world: World, monkeypatch: pytest.MonkeyPatch, end: str) -> None:
+    """That the member has the first chunk already is no success."""
+    store_id, (alice, bob, _) = store_of(world), world.federation.catalogs.values()
+    first, pushed_bytes, push = put_for_bob(world, store_id, 40_000_000), 0, Node.push
+    maker, peers = world.maker(), {BOB: PeerState(State.ALIVE, "", 0.0, 0, 0, "")}
+    maker.present = {BOB}
+
+    async def cut(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        if request.chunk_ids != [first]:
+            raise Unreachable("the connection was lost")
+        return lane_pb2.PushReply(pushed_bytes=pushed_bytes)
+
+    async def warnings_after(seconds: int) -> list[dict[str, str]]:
+        await world.rounds(maker, seconds)
+        findings = replace(status_service(alice), copies=maker).document([], peers)["findings"]
+        return [one for one in findings if one["kind"] == "copies-failing"]
+
+    monkeypatch.setattr(Node, "push", cut)
+    assert not await warnings_after(100)
+    (warning,) = await warnings_after(30)
+    assert warning["subject"] == BOB
+    assert warning["mend"].startswith("the connection was lost; ")
+    match end:
+        case "it arrives":
+            monkeypatch.setattr(Node, "push", push)
+        case "a chunk arrives":
+            pushed_bytes = 1
+        case "none is due":
+            monkeypatch.setattr(holdings, "members_lacking_copies", lambda writer: {})
+        case "down":
+            peers[BOB] = replace(peers[BOB], state=State.DEAD)
+        case "full":
+            record = bob.reader.own_member_record()
+            record.pledge_bytes = 0
+            bob.writer.publish(record)
+        case "refusing":
+            world.nodes[BOB].free_bytes = 0
+            await world.rounds(maker, 70)
+    assert not await warnings_after(61)
+
+
+async def test_the_absence_of_a_member_does_not_count_as_failing_copies(world: World) -> None:
+    put_for_bob(world, store_of(world), 5000)
+    maker, world.away = world.maker(), {BOB}
+    await world.rounds(maker, 130)
+    maker.present = {BOB}
+    await world.rounds(maker, 5)
+    assert not maker.failing()
 
 
 def in_status(catalog: Catalog) -> dict[str, tuple[int, int]]:

@@ -28,6 +28,7 @@ HIDDEN_BY: Mapping[str, tuple[str, ...]] = {
     MEMBER_NODE_DOWN: ("member-down", "member-left"),
     "member-slow": ("member-down", "member-left"),
     "member-down": ("member-left",),
+    "copies-failing": ("member-down", "member-left"),
     "copies-away": ("unreadable",),
     "snapshot-missing": ("copies-missing", "copies-away", "unreadable"),
 }

@@ -55,6 +55,7 @@ from collective.health.store_safety import (
     backup_findings,
     copies_under_way,
     copy_findings,
+    failing_copy_findings,
     reach_of,
     shared_findings,
 )
@@ -66,6 +67,7 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.placement import full_members
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -138,6 +140,7 @@ class StatusService:
             *self._node_findings(nodes),
             *self._store_findings(own_stores, peers),
             *(one for safety in stores if safety.store.owner != reader.own_domain for one in shared_findings(safety)),
+            *self._sending_findings(nodes, peers, silent_nodes.keys()),
             *checking_findings(sum(unchecked.values())),
             *self._member_findings(peers, invited),
             *member_node_findings(silent_nodes),
@@ -306,6 +309,15 @@ class StatusService:
             yield from copy_findings(safety, dict(self.copies.reasons), homes, silent, has_storage=has_storage)
             yield from backup_findings(safety, self.catalog.clock.wall())
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
+
+    def _sending_findings(
+        self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], with_silent_nodes: Set[str]
+    ) -> Iterable[Finding]:
+        """About copies that leave this home, whoever owns them. A silent node or home, or a full one, says enough."""
+        if (failing := self.copies.failing()) and all(node.status is not None for node in nodes):
+            silent = {domain for domain, state in peers.items() if not state.connected}
+            explained = silent.union(with_silent_nodes, full_members(self.catalog.reader), self.copies.refusing())
+            yield from failing_copy_findings(failing, explained)
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:
         embedded = self.nodes.embedded

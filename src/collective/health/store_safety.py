@@ -268,6 +268,20 @@ def copy_findings(
         )
 
 
+def failing_copy_findings(failing: Mapping[str, str], explained: Set[str]) -> Iterator[Finding]:
+    """`failing`: the last reason, by member to which no copy gets through. `explained`: members of which another
+    finding names the cause."""
+    for domain in sorted(failing.keys() - explained):
+        yield Finding(
+            "warning",
+            f"copies to {domain} keep failing, although it answers",
+            f"{failing[domain]}; look for a router, firewall or VPN at either home that cuts long transfers, and at"
+            " `collective status` there; this home keeps trying",
+            "copies-failing",
+            domain,
+        )
+
+
 def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
     """Of another member's DataStore. Missing copies are left to its owner."""
     if safety.available is not False or not safety.store.readable:

@@ -70,6 +70,7 @@ LONGEST_PAUSE_SECONDS = 3600.0  # … up to this: a full host may refuse a whole
 RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
 LOGGED_REFUSALS = 10
 REFUSING_SECONDS = 60.0  # of nothing but refused offers; then other hosts stand in for the member
+FAILING_SECONDS = 120.0  # of nothing but failed attempts; then `status` warns. A router restarts sooner
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 RELAY_SECONDS = 600.0  # until a node that did not reach a member tries again itself
 PASS_SECONDS = 60.0  # then a pass ends as soon as it has caught up, though a stream of files would keep it going
@@ -194,6 +195,8 @@ class ReplicaSender:
     _first_hosts: dict[bytes, str] = field(default_factory=lambda: BoundedMap(4 * INTERRUPTED_COPIES))
     """By version: the member that it was sent to first. The catalogue shows that only when the copy counts."""
     _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
+    _failed_at: dict[str, tuple[float, float, str]] = field(default_factory=dict)
+    """By member that answers: the first and the last failed attempt since anything arrived there, and why the last."""
 
     def __post_init__(self) -> None:
         self._lacking = LackingBytes(self.catalog.writer)
@@ -203,6 +206,7 @@ class ReplicaSender:
         lacking = holdings.members_lacking_copies(self.catalog.writer)
         for member in self.reasons.keys() - set(lacking):
             del self.reasons[member]
+        self._failed_at = {one: at for one, at in self._failed_at.items() if one in lacking and one in self.present}
         known = self.catalog.reader.datastores() if lacking else ()
         backups = {store.feed_id for store in known if store.strategy == feed_pb2.BACKUP}
         for member, store_ids in lacking.items():
@@ -219,10 +223,19 @@ class ReplicaSender:
         now = self.catalog.clock.monotonic()
         return {
             member
-            for member, (first, last) in self._refused_at.items()
+            for member, (first, last) in dict(self._refused_at).items()
             if last - first >= REFUSING_SECONDS and now - last < LONGEST_PAUSE_SECONDS
             if not self.sent[member].unfinished
         }
+
+    def failing(self) -> dict[str, str]:
+        """Members that answer, and to which nothing has got through for minutes; each with the last reason."""
+        failed = dict(self._failed_at)  # the report is made in a thread
+        return {member: reason for member, (first, last, reason) in failed.items() if last - first >= FAILING_SECONDS}
+
+    def note_arrival(self, member: str) -> None:
+        """A chunk or a copy has got through to the member."""
+        self._failed_at.pop(member, None)
 
     def full_for(self, version_id: bytes) -> set[str]:
         """Members that had no space for a version when it was last offered."""
@@ -253,7 +266,9 @@ class ReplicaSender:
                 await self._finish(member)
         except Exception as error:
             reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
-            worker.member_backoff.begin(self.catalog.clock.monotonic())
+            worker.member_backoff.begin(now := self.catalog.clock.monotonic())
+            if isinstance(error, Unreachable):
+                self._failed_at[member] = self._failed_at.get(member, (now,))[0], now, reason
             self._failed(member, reason)
         finally:
             worker.bytes_per_second = min(worker.bytes_per_second, RESTED_BYTES_PER_SECOND)
@@ -262,6 +277,7 @@ class ReplicaSender:
         """Run when a member's lists are done: clear its failure, and withdraw the assignments of versions that no file
         refers to. No transfer is under way that a withdrawal could cut short."""
         self.reasons.pop(member, None)
+        self._failed_at.pop(member, None)
         now = self.catalog.clock.monotonic()
         if now >= self._withdraw_at.get(member, now):
             self._withdraw_at[member] = now + WITHDRAW_SECONDS
@@ -334,6 +350,7 @@ class ReplicaSender:
                 async with self._slots.setdefault(worker.member, asyncio.Semaphore(ROUNDS_PER_MEMBER)):
                     if await self._deliver(worker, batch):
                         worker.member_backoff.reset()
+                        self.note_arrival(worker.member)
         except Exception:
             postponed = {number for _, number in worker.waiting}
             for missing in found:  # first, when the member answers
@@ -678,6 +695,7 @@ class _Push:
         if elsewhere:
             with self.sender.pacer.share():
                 async for size_bytes in self.sender.remote.send(elsewhere, self.offer):
+                    self.sender.note_arrival(self.worker.member)
                     yield size_bytes
 
     async def _push_some(self, node: NodeRecord, sizes: dict[bytes, int]) -> tuple[list[bytes], bool]:
@@ -692,6 +710,8 @@ class _Push:
         except CollectiveError:
             self.worker.bytes_per_second = FIRST_BYTES_PER_SECOND
             raise
+        if reply.pushed_bytes:
+            self.sender.note_arrival(self.worker.member)
         measured = reply.pushed_bytes / max(self.sender.catalog.clock.monotonic() - began, 0.01)
         if reply.pushed_bytes >= TIMED_BYTES or self.worker.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
             self.worker.bytes_per_second = measured
