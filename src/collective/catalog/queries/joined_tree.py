@@ -281,6 +281,15 @@ class JoinedTree:
             return False
         return self._reader.has_queued(self.get(parent_ino).store_id, "waiting")
 
+    def has_queued_content(self, ino: int) -> bool:
+        """Whether a file is shown with a content that is on its way to the owner, and neither empty nor provisional."""
+        override = self._ask(ino, lambda tree: tree.nodes.get(ino) if isinstance(tree, Overlay) else None)
+        if override is None or not isinstance(number := override.content, int):
+            return False
+        database = self._reader.database
+        raw = database.value("SELECT operation FROM staged WHERE number = ? AND state <> 'refused'", number)
+        return bool(raw) and not database.decode(submit_pb2.StagedOperation, raw).operation.set_content.provisional
+
     def folder_state(self, folder: Node) -> tuple[int, ...]:
         """A folder's dates and counts, to compare for changes of its names. The dates alone miss some: queued changes
         hide the committed dates, and the entries of one large command have one time."""

@@ -15,7 +15,8 @@ from collective.catalog.commit.batch import committed_at
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
-from collective.catalog.state.kept_files import KeptFiles, refusal
+from collective.catalog.state.kept_files import KeptFiles, is_housekeeping, refusal
+from collective.catalog.tree.namespace import NUMBER_MASK, located
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
@@ -30,7 +31,17 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     parent, existing = plan.existing(request.path, names)
     if existing.is_directory and not request.recursive and plan.tree.list(existing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")
+    if plan.store.limits.append_only and existing.link_count == 1 and plan.tree.has_queued_content(existing.ino):
+        _refuse_unless_housekeeping(plan, parent, names[-1])  # `check_removals` judges by the entries alone
     yield from remove_tree(plan, parent, names[-1], existing)
+
+
+def _refuse_unless_housekeeping(plan: Planner, parent: int, name: bytes) -> None:
+    def has(folder_ino: int, marker: bytes) -> bool:
+        return plan.child(folder_ino & NUMBER_MASK, marker) is not None
+
+    if not is_housekeeping((located(plan.store, parent), name), plan.tree.place_of, has):
+        raise Refused(refusal(plan.store))
 
 
 def remove_tree(plan: Planner, top_parent: int, top_name: bytes, top: Node) -> Iterator[None]:
@@ -41,7 +52,9 @@ def remove_tree(plan: Planner, top_parent: int, top_name: bytes, top: Node) -> I
     while folders:
         folder = folders.pop()
         for page in plan.pages(folder):
-            if kept is not None and any(kept.is_kept(child.number) for _, child in page):
+            if kept is not None and any(
+                plan.tree.has_queued_content(child.ino) or kept.is_kept(child.number) for _, child in page
+            ):
                 raise Refused(refusal(plan.store))  # before a half of it is gone
             found.extend((folder.number, name, child.number) for name, child in page)
             folders += [child for _, child in page if child.is_directory]

@@ -122,11 +122,14 @@ class StoreRules:
         dirty = self._dirty.get(node.ino)
         if dirty is not None:
             return not dirty.writers
+        if self._reader.tree.has_queued_content(node.ino):  # first: it may be committed between the two questions
+            return True
         known = self._files(store)
         return known.is_kept(node.number) or not known.is_there(node.number)
 
     def _is_young(self, store: DataStore, node: Node) -> bool:
-        return self._dirty.get(node.ino) is not None or self._files(store).is_young(node.number)
+        is_unsent = self._dirty.get(node.ino) is not None or self._reader.tree.has_queued_content(node.ino)
+        return is_unsent or self._files(store).is_young(node.number)
 
     def _files(self, store: DataStore) -> KeptFiles:
         now = self._clock.monotonic()

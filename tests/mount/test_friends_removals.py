@@ -1,0 +1,94 @@
+"""What bob removes from alice's DataStore while she is away. In virtual time."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import time
+from pathlib import Path
+
+import pytest
+from support.catalogs import operation_id, plan_path
+from support.memory import tmp_path as tmp_path
+from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_threads
+from test_write_queue_model import append, drained, library, play
+from test_writing import file, folder, top
+from virtual_homes import Homes
+
+from collective.catalog import datastores
+from collective.catalog.commit import outbox
+from collective.catalog.limits import DAY_SECONDS
+from collective.core.errors import Refused
+from collective.wire import control_pb2
+
+
+def make_append_only(homes: Homes, *, age_seconds: float = 0) -> None:
+    """Alice's next entries have that age for a mount, whose clock is the real one."""
+    clock = homes.federation.clock
+    clock.advance(time.time() - age_seconds - clock.wall())
+    limits = control_pb2.DataStoreLimits(append_only=True, keep_seconds=DAY_SECONDS)
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits=limits)
+    datastores.configure_datastore(homes.alice.catalog.writer, request)
+    homes.federation.sync()
+
+
+async def alices_contents(homes: Homes) -> dict[str, bytes | None]:
+    tree = await library(homes, homes.alice.catalog.reader)
+    return {path: content for path, (_, _, content) in tree.items() if content}
+
+
+def test_a_complete_file_is_kept_while_its_content_is_queued(tmp_path: Path) -> None:
+    """Alice has had it for an hour, but empty. It is young when its content arrives, so it may still be renamed."""
+
+    async def story(homes: Homes) -> None:
+        make_append_only(homes, age_seconds=3600)
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            node = await append(mount, part := (top(mount), b"film.unfinished"), b"")
+            await drained(homes, mount)
+            homes.away_until["owner"] = math.inf
+            await append(mount, part, b"film")
+            await append(mount, other := (top(mount), b"other"), b"other")
+            await mount.settled()
+            for attempt in (
+                lambda: mount.files.open(node.ino, os.O_WRONLY),
+                lambda: mount.files.unlink(*part),
+                lambda: mount.files.rename(other, part, 0),
+            ):
+                with pytest.raises(PermissionError, match="append-only") as refused:
+                    await attempt()
+                assert refused.value.errno == errno.EPERM
+            await mount.files.rename(part, (top(mount), b"film"), 0)
+            homes.federation.clock.advance(3600)
+            homes.away_until["owner"] = 0
+            await drained(homes, mount)
+        assert outbox.pending(homes.bob.catalog.writer) == []
+        assert await alices_contents(homes) == {"film": b"film", "other": b"other"}
+
+    play(tmp_path, story)
+
+
+def test_rm_refuses_a_queued_file_unless_it_is_unfinished_or_a_lock(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        def remove(path: bytes) -> None:
+            plan_path(homes.bob.catalog.writer, operation_id(), control_pb2.RemovePath(path=path, recursive=True), "")
+
+        make_append_only(homes)
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            homes.away_until["owner"] = math.inf
+            await append(mount, (top(mount), b"config"), b"of restic")
+            for name in (b"data", b"locks"):
+                await append(mount, ((await mount.files.make(top(mount), name, folder())).ino, b"1a"), name)
+            await mount.settled()
+            opened, _ = await mount.files.create(top(mount), b"open", file(), os.O_WRONLY)
+            await mount.files.write(opened.handle, 0, b"a beginning")
+            await mount.writing.write_back.wait()
+            assert homes.bob.catalog.reader.tree.resolve(b"/media/open").size_bytes
+            for path in (b"/media/data/1a", b"/media/data"):
+                with pytest.raises(Refused, match="append-only"):
+                    remove(path)
+            remove(b"/media/locks/1a")
+            remove(b"/media/open")
+            mount.files.release(opened.handle)
+
+    play(tmp_path, story)
