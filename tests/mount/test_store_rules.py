@@ -101,6 +101,23 @@ async def test_an_open_file_keeps_a_name_that_no_complete_one_may_get(mount: Mou
     assert mount.committer.coordinator.catalog.reader.tree.lookup(top(mount), b"index.7").ino == node.ino
 
 
+@pytest.mark.parametrize(
+    "mount", [control_pb2.DataStoreLimits(append_only=True, keep_seconds=DAY_SECONDS)], indirect=True
+)
+async def test_an_append_only_datastore_has_no_trash(mount: Mount) -> None:
+    """Not for a file that is young enough to be renamed, either. The program can take its note back."""
+    await write(mount, b"film", b"film")
+    trash = mount.files.lookup(mount.files.root_ino, b".Trash-1000").ino
+    files, info = (mount.files.lookup(trash, name).ino for name in (b"files", b"info"))
+    opened, _ = await mount.files.create(info, b"film.trashinfo", FILE, os.O_WRONLY | os.O_EXCL)
+    await mount.files.write(opened.handle, 0, b"[Trash Info]\n")
+    mount.files.release(opened.handle)
+    with pytest.raises(PermissionError, match="append-only"):
+        await mount.files.rename((top(mount), b"film"), (files, b"film"), 0)
+    await mount.files.unlink(info, b"film.trashinfo")
+    assert [name for name, _ in mount.writing.view.list(top(mount))] == [b"film"]
+
+
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_quota_counts_extended_attributes(mount: Mount) -> None:
     ino = await write(mount, b"one", b"x" * 70_000)

@@ -32,6 +32,7 @@ NOTE_SUFFIX = b".trashinfo"
 TEMPORARY = rb"(\.[A-Za-z0-9]{6})?"  # the ending under which GLib and Qt write a file that replaces another
 DRAFT_NAMES = {TOP: re.compile(b"directorysizes" + TEMPORARY), INFO: re.compile(rb"(?s).*\.trashinfo" + TEMPORARY)}
 COPY_REFUSED = "a file gets into the trash by a rename, which keeps it in its DataStore"
+APPEND_ONLY_REFUSED = "an append-only DataStore has no trash: a file could not be put back, nor its note removed"
 MOST_DRAFTS = 256  # a program has one or two at a time; the others are of programs that died
 MOST_NOTE_BYTES = 1 << 16  # the longest path, escaped, has 12 KiB
 
@@ -72,10 +73,13 @@ class TrashPlaces:
 
     async def for_new(self, parent_ino: int, name: bytes, beside: int = 0, old_name: bytes = b"") -> int:
         """The real directory for a new name; in the DataStore of the inode `beside`, if given. A file that is renamed
-        has `old_name` in that folder. A trashed file's note is stored first. Raises: EPERM for a copy."""
+        has `old_name` in that folder. A trashed file's note is stored first. Raises: EPERM for a copy, and for a
+        file of an append-only DataStore."""
         if not is_trash(parent_ino):
             return parent_ino
         folder = trash_folder(parent_ino)
+        if folder.part == FILES and beside and self._is_append_only(beside):
+            raise OSError(errno.EPERM, APPEND_ONLY_REFUSED)
         try:
             real = self._trash.folder_with(parent_ino, name)
         except NotFound:
@@ -89,6 +93,10 @@ class TrashPlaces:
         if folder.part == FILES and note in self._trash.drafts and real >> NUMBER_BITS == beside >> NUMBER_BITS:
             await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
         return real
+
+    def _is_append_only(self, ino: int) -> bool:
+        store_id = self._view.get(ino).store_id
+        return store_id is not None and self._view.store(store_id).limits.append_only
 
     async def _real_folder(self, trash_ino: int, beside: int) -> int:
         ino, new = beside >> NUMBER_BITS << NUMBER_BITS | ROOT_NUMBER, stat.S_IFDIR | 0o700
