@@ -9,7 +9,8 @@ import time
 from pathlib import Path
 
 import pytest
-from support.catalogs import operation_id, plan_path
+from home_in_memory import Mount
+from support.catalogs import operation_id, plan_path, put
 from support.memory import tmp_path as tmp_path
 from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_threads
 from test_write_queue_model import append, drained, library, play
@@ -90,5 +91,40 @@ def test_rm_refuses_a_queued_file_unless_it_is_unfinished_or_a_lock(tmp_path: Pa
             remove(b"/media/locks/1a")
             remove(b"/media/open")
             mount.files.release(opened.handle)
+
+    play(tmp_path, story)
+
+
+async def move_to_trash(mount: Mount, name: bytes) -> tuple[int, bytes]:
+    files = mount.files.lookup(mount.files.lookup(mount.files.root_ino, b".Trash-0").ino, b"files").ino
+    await mount.files.rename((top(mount), name), (files, name), 0)
+    return files, name
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_a_file_that_the_owner_has_changed_stays_out_of_the_trash(tmp_path: Path, is_emptied: bool) -> None:
+    """Bob's own changes, queued or still in his mount, keep no file out of it."""
+
+    async def story(homes: Homes) -> None:
+        names = b"hers", b"unchanged", b"queued", b"unsent"
+        for name in names:
+            put(homes.alice.catalog, b"/media/" + name, b"old")
+        homes.federation.sync()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            homes.away_until["owner"] = math.inf
+            await append(mount, (top(mount), b"queued"), b"er")
+            await mount.settled()
+            await append(mount, (top(mount), b"unsent"), b"er")
+            for name in names:
+                trashed = await move_to_trash(mount, name)
+                if is_emptied:
+                    await mount.files.unlink(*trashed)
+            put(homes.alice.catalog, b"/media/hers", b"new")
+            homes.away_until["owner"] = 0
+            await drained(homes, mount)
+            assert mount.files.lookup(top(mount), b"hers")
+        in_trash = {} if is_emptied else {"unchanged": b"old", "queued": b"older", "unsent": b"older"}
+        expected = {f".Trash-0-bob/files/{name}": content for name, content in in_trash.items()}
+        assert await alices_contents(homes) == {"hers": b"new", **expected}
 
     play(tmp_path, story)

@@ -190,6 +190,7 @@ class TreeChanges:
             raise OSError(errno.EINVAL, "an unknown kind of rename")
         if await self._places.rename_draft(old, new, flags):
             return None
+        is_trashed = is_trash(new[0]) and not is_trash(old[0])
         old = self._places.existing(*old), old[1]
         new = await self._places.for_new(*new, *old), new[1]
         parents = self._directory(old[0]), self._directory(new[0])
@@ -235,6 +236,8 @@ class TreeChanges:
                 self._keep_if_open(existing)
                 is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, existing.number)])
                 self._add_precondition(store, existing, operation, may_be_late=is_late)
+            elif is_trashed and not self._has_unsent_content(store, node):
+                self._add_precondition(store, node, operation)
             return operation, _is_of_directory(node, existing, flags)
 
         if not flags:
@@ -391,6 +394,10 @@ class TreeChanges:
             operation.expectations.append(expectation_of(lost.number, self._view.content(lost).to_content()))
         elif is_foreign and is_last and (content := self._write_back.content_at_removal(file)) is not None:
             operation.expectations.append(expectation_of(lost.number, content))
+
+    def _has_unsent_content(self, store: DataStore, node: Node) -> bool:
+        """Whether this mount may still send a content ahead of a rename, which then cannot say what it expects."""
+        return self._write_back.dirty.get(node.ino) is not None or self._write_back.is_new(store.feed_id, node.number)
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:
         """The keys, and that of the directory that is replaced, so that it stays empty until it is gone."""
