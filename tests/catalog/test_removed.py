@@ -149,7 +149,7 @@ def test_it_can_come_back_under_another_name(alice: Catalog) -> None:
 def test_a_removed_folder_has_no_versions(alice: Catalog) -> None:
     """`restore` would make a file of it."""
     remove(alice, b"/photos/2026")
-    with pytest.raises(NotFound, match="no file ever stood"):
+    with pytest.raises(NotFound, match="no version of a file is kept"):
         versions.list_versions(alice.writer, b"/photos/2026")
     assert [version.size_bytes for version in versions.list_versions(alice.writer, b"/photos/2026/summer/one.jpg")] == [
         3
@@ -226,6 +226,25 @@ def test_what_a_file_manager_moved_to_its_trash_is_found(alice: Catalog) -> None
     with pytest.raises(NotFound) as error:
         bring_back(alice, b"/photos/2026/film")
     assert error.value.hint.endswith("collective mv /photos/.Trash-1000-alice/files/film /photos/2026/film")
+
+
+@pytest.mark.parametrize(("trashed", "held"), [("summer/one.jpg", "one.jpg"), ("summer", "summer/one.jpg")])
+def test_the_old_path_leads_to_a_file_of_an_emptied_trash(alice: Catalog, trashed: str, held: str) -> None:
+    files, path = "/photos/.Trash-1000-alice/files", "/photos/2026/summer/one.jpg"
+    for request in (
+        control_pb2.MakeDirectory(path=files.encode(), parents=True),
+        control_pb2.MovePath(source=f"/photos/2026/{trashed}".encode(), destination=files.encode()),
+    ):
+        commit_path(alice, operation_id(), request, "")
+    remove(alice, f"{files}/{held.partition('/')[0]}".encode())
+    with pytest.raises(NotFound, match="no version of a file is kept") as error:
+        versions.list_versions(alice.writer, path.encode())
+    assert error.value.hint.endswith(f"collective versions {files}/{held}")
+    with pytest.raises(NotFound, match="nothing is kept") as error:
+        bring_back(alice, path.encode())
+    assert error.value.hint.endswith(f"collective trash restore {files}/{held} --as {path}")
+    bring_back(alice, f"{files}/{held}".encode(), path.encode())
+    assert alice.reader.tree.content(alice.reader.tree.resolve(path.encode())) == Inline(b"one")
 
 
 def test_two_removed_folders_of_one_name_both_come_back(federation: TestFederation, alice: Catalog) -> None:

@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 
 from blake3 import blake3
 
@@ -69,6 +70,19 @@ def check_removal_sent(writer: FeedWriter, store: DataStore, number: int, path: 
             f"{shown_path(path)} was removed here, and {store.owner} has not received that yet",
             "nothing of it is lost: restore it when `collective pending` does not list it any more",
         )
+
+
+def trashed_namesake(writer: FeedWriter, store: DataStore, names: list[bytes], owner: str) -> bytes | None:
+    """The path at which a file manager's trash has or had the last of these names, also inside a trashed folder.
+
+    It goes by the names alone, so it may be another file.
+    """
+    query = "SELECT name FROM links WHERE store = ? AND parent = ? AND substr(name, 1, 7) = ?"
+    trashes = writer.database.column(query, store.store_number, ROOT_NUMBER, b".Trash-")
+    for first, trash in product(range(len(names)), trashes):
+        if names[0] != trash and inodes_at(writer.reader, store, held := [trash, b"files", *names[first:]]):
+            return b"/".join([store.path if owner else writer.reader.tree.shown_path(store), *held])
+    return None
 
 
 def committed_mode(writer: FeedWriter, store: DataStore, number: int) -> int | None:

@@ -28,6 +28,7 @@ from collective.catalog.requests.planner import (
     committed_mode,
     locate,
     shown_path,
+    trashed_namesake,
 )
 from collective.catalog.requests.second_names import (
     PAUSE_NS,
@@ -235,7 +236,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     if place is None:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
         raise NotFound(
-            f"nothing that was removed at {shown_path(request.path)} is kept", _not_found_hint(plan, request)
+            f"nothing that was removed at {shown_path(request.path)} is kept", _not_found_hint(plan, request, names)
         )
     if request.destination:
         raise Conflict(f"{plan.shown(place)} is there already, and is not replaced", "give --as a free name")
@@ -343,7 +344,7 @@ def _restore_candidates(plan: Planner, request: control_pb2.RestoreRemoved, name
     for depth, name in enumerate(names, 1):
         found = inodes_named(writer.reader, plan.store, found, name, MAX_AT_ONE_PATH)[:MAX_AT_ONE_PATH]
         if not found:
-            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _not_found_hint(plan, request))
+            raise NotFound(f"nothing is kept at {plan.shown(names[:depth])}", _not_found_hint(plan, request, names))
     existing = writer.reader.tree.find(path, request.owner or None)
     if existing is None or existing.number != found[0] or existing.is_directory:
         return sorted(found, key=lambda number: _was_empty_file(plan, number))
@@ -367,24 +368,14 @@ def _was_empty_file(plan: Planner, number: int) -> bool:
     return any(map(was_file, plan.writer.database.column(query, plan.store.store_number, number)))
 
 
-def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
+def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> str:
     """The remedy when nothing was removed at a path: a file manager's trash may hold it, or another DataStore."""
     path = request.path
-    trashed = plan.writer.database.row(
-        "SELECT t.name FROM links t JOIN links f ON f.store = t.store AND f.parent = t.inode AND f.name = ?"
-        " JOIN links n ON n.store = f.store AND n.parent = f.inode AND n.name = ?"
-        " WHERE t.store = ? AND t.parent = ? AND substr(t.name, 1, 7) = ?",
-        b"files",
-        path.rpartition(b"/")[2],
-        plan.store.store_number,
-        ROOT_NUMBER,
-        b".Trash-",
-    )
-    if trashed is not None:
-        top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
-        held = b"/".join([top, trashed[0], b"files", path.rpartition(b"/")[2]])
-        move = f"collective mv {quote(shown_path(held, request.owner))} {quote(shown_path(path, request.owner))}"
-        return f"a file manager's trash has that name; put it back there, or: {move}"
+    if held := trashed_namesake(plan.writer, plan.store, names, request.owner):
+        source, target = (quote(shown_path(one, request.owner)) for one in (held, path))
+        if plan.tree.find(held, request.owner or None) is not None:
+            return f"a file manager's trash has that name; put it back there, or: collective mv {source} {target}"
+        return f"a file manager's trash had that name: collective trash restore {source} --as {target}"
     own = plan.writer.reader.own_datastores()
     for store in own:
         if store.is_deleted and path_covers(store.path_before, path):
@@ -401,7 +392,7 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
                 f"the DataStore {shown_path(store.path)} had that path before. To restore from it, move this one aside"
                 f" meanwhile: collective datastore rename {quote(shown_path(plan.store.path))} NEW_PATH"
             )
-    return "see what is: collective trash list"
+    return "see what is: collective trash list. What was moved, also to a file manager's trash, is under its last path"
 
 
 def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list[_Removal]]:

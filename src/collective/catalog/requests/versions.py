@@ -19,7 +19,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node, earlier_content
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, removed_backups
 from collective.catalog.queries.reader import Reader
-from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
+from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path, trashed_namesake
 from collective.catalog.tree.inode_tables import was_file
 from collective.catalog.tree.namespace import located
 from collective.core.errors import Conflict, NotFound
@@ -33,7 +33,7 @@ def is_lost(reader: Reader, store_id: bytes, version_id: bytes | None) -> bool:
 
 
 def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[control_pb2.FileVersion]:
-    """The current one, then those that ended last. Raises: NotFound when nothing ever stood there."""
+    """The current one, then those that ended last. Raises: NotFound when none is kept under that path."""
     store, names = locate(writer, path, owner)
     node = writer.reader.tree.find(path, owner or None)
     found = [_current(writer, store, node)] if node is not None and stat.S_ISREG(node.mode) else []
@@ -61,10 +61,13 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
         for inode in inodes:
             check_removal_sent(writer, store, inode, path, owner)
         shown = shown_path(path, owner)
-        raise NotFound(
-            f"no file ever stood at {shown}",
-            f"a removed folder comes back with: collective trash restore {quote(shown)}",
-        )
+        if inodes:
+            hint = f"a removed folder comes back with: collective trash restore {quote(shown)}"
+        elif held := trashed_namesake(writer, store, names, owner):
+            hint = f"a file manager's trash got that name: collective versions {quote(shown_path(held, owner))}"
+        else:
+            hint = "a moved file takes its versions along. If it was removed afterwards: collective trash list"
+        raise NotFound(f"no version of a file is kept at {shown}", hint)
     return found
 
 
