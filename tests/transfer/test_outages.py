@@ -338,9 +338,9 @@ async def test_a_download_waits_briefly_for_a_holder_that_is_behind(
     assert (tmp_path / "got").read_bytes() == content * is_fetched
 
 
-@pytest.mark.parametrize(("has_served", "returns"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize(("is_lost", "returns"), [(True, True), (True, False), (False, True)])
 async def test_a_command_waits_once_for_a_holder_that_it_lost(
-    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_served: bool, returns: bool
+    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_lost: bool, returns: bool
 ) -> None:
     content, give_ticket, asked = os.urandom(70_001), world.open, []
     stored = await world.put(await world.node("alice"), content)
@@ -359,15 +359,17 @@ async def test_a_command_waits_once_for_a_holder_that_it_lost(
 
     fetcher = world.fetcher()
     fetcher.is_patient, fetcher.on_long_wait = True, (told := set()).add
-    if has_served:
-        await fetch()
+    await fetch()
+    if is_lost:  # else the next file lies on a node that was never reached
+        for connection in fetcher.connections._to("alice.media.collective"):
+            connection.abort(Unreachable("cut"))
     for name, seconds in ("ASK_AGAIN", 0), ("LONG_WAIT", 0), ("RETURN", 60 if returns else 0.1):
         monkeypatch.setattr(f"collective.transfer.content.download.{name}_SECONDS", seconds)
     monkeypatch.setattr(world, "open", answer)
-    with nullcontext() if has_served and returns else pytest.raises(Unreachable):
+    with nullcontext() if is_lost and returns else pytest.raises(Unreachable):
         await fetch()
-    assert (tmp_path / "got").read_bytes() == content * (has_served and returns)
-    assert told == ({"alice.media.collective"} if has_served else set())
+    assert (tmp_path / "got").read_bytes() == content * (is_lost and returns)
+    assert told == ({"alice.media.collective"} if is_lost else set())
     if not returns:
         told.clear()
         with pytest.raises(Unreachable):

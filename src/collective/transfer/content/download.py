@@ -195,6 +195,7 @@ class VersionSource:
             raise Corrupt("the version's layout is not the one its name leads to")
         self._holders = VersionHolders(reference, fetcher.reader, fetcher.tracker)
         self._unreachable: set[str] = set()  # holders, when all failed last
+        self._served_by: set[str] = set()
         self._pages = VersionPages(reference, store_key, self._layout)
         self.layout = self._pages.shape
         self._cached: CachedVersion | None = None
@@ -259,9 +260,10 @@ class VersionSource:
         return now < fetcher.first_refused_at + fetcher.catch_up_seconds
 
     def _may_return(self, waited_seconds: float) -> bool:
-        """A command waits for a holder that it lost on the way, but not for one that was away from the start."""
+        """A command waits for a holder that it lost on the way, but for no home or node that was away all along."""
         fetcher = self._fetcher
-        lost = [domain for domain in self._unreachable - fetcher.given_up if fetcher.served[domain]]
+        awaited = self._unreachable - fetcher.given_up
+        lost = [domain for domain in awaited if domain in self._served_by or fetcher.connections.has_lost(domain)]
         if not fetcher.is_patient or waited_seconds >= RETURN_SECONDS:
             fetcher.given_up.update(lost)
             return False
@@ -598,6 +600,7 @@ class VersionSource:
                 await finish_in_thread(partial(chunk.decrypt, hashes, first, encrypted, out))
             self._count(domain, len(out))
             self._tracker.absences.answered(domain)
+            self._served_by.add(domain)
             if self._cached is not None and domain != self._fetcher.own_domain:
                 is_kept = True
                 self._cached.keep(chunk, first, encrypted, give_back)
