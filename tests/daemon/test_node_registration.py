@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from simulation.loop import VirtualLoop
 from support.clocks import ManualClock
 
 from collective.core.address import parse_address
@@ -29,7 +30,7 @@ def registration(clock: ManualClock, events: Events) -> Registration:
     anything = cast(Any, None)
 
     async def dial(*_: object) -> Any:
-        return SimpleNamespace(closed=asyncio.Event(), abort=lambda reason: None)
+        return SimpleNamespace(closed=asyncio.Event(), abort=lambda reason: None, peer_place="192.0.2.1:8001")
 
     return Registration(dial, cast(Any, credentials), anything, anything, Path(), clock, events)
 
@@ -79,3 +80,26 @@ async def test_a_node_that_knows_no_address_of_its_coordinator_names_the_option(
     with pytest.raises(Unreachable, match="no address") as caught:
         await registration(ManualClock(), Events())._registered([], control_pb2.RegisterNodeRequest(), "0.0.0.0", 8003)
     assert "--coordinator HOST:PORT" in caught.value.hint
+
+
+def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses, published = ["192.0.2.5"], []
+
+    async def register(self: object, connection: object, known: object, request: Any) -> None:
+        published.append(request.endpoints[0].lane)
+
+    monkeypatch.setattr(Registration, "_renew_if_ended", nothing)
+    monkeypatch.setattr(Registration, "_register", register)
+    monkeypatch.setattr(node_registration, "own_address_towards", lambda *_: addresses[0])
+
+    async def move() -> None:
+        keep, request = registration(ManualClock(), Events()).keep, control_pb2.RegisterNodeRequest()
+        task = asyncio.create_task(keep(request, fixed_places("192.0.2.1:8001"), "0.0.0.0", 8003))
+        await asyncio.sleep(10)
+        addresses[0] = "192.0.2.6"
+        await asyncio.sleep(4)
+        task.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(move())
+    assert published == ["192.0.2.5:8003", "192.0.2.6:8003"]

@@ -177,6 +177,7 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
     announced = AsyncMock(return_value=[endpoint.grpc for endpoint in endpoints])
     monkeypatch.setattr(CoordinatorSearch, "_announced", announced)
     monkeypatch.setattr("collective.daemon.coordinator_search.places_in_dns", lookup := AsyncMock(return_value=[]))
+    stale = iter([free_ports(1)[0], alice.ports[2], 0])  # nothing listens; another component answers
     for dns, searches, lookups in ("true", 0, 0), ("true", 1, 1), ("false", 2, 1):
         monkeypatch.setenv("DNS_DISCOVERY_ENABLED", dns)
         async with open_remote_control(laptop, "laptop", SystemClock()) as calls:
@@ -184,7 +185,7 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
         assert (announced.call_count, lookup.call_count) == (searches, lookups)
         async with open_remote_control(laptop, "laptop", SystemClock()):
             assert announced.call_count == searches, "what was found is remembered"
-        laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{free_ports(1)[0]}")]})
+        laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{next(stale)}")]})
 
 
 @pytest.mark.long

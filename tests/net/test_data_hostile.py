@@ -149,8 +149,8 @@ async def test_strangers(park, strange_federation):
 async def test_the_wrong_component(park, federation):
     """Who answers must be the one that was meant."""
     _, port = await park.serve(HANDLERS)
-    for member, part in (("bob", "node-01"), ("alice", "coord")):
-        with pytest.raises(Refused, match=r"is node-01@alice\.media\.collective, not"):
+    for member, part, kind in (("bob", "node-01", Unreachable), ("alice", "coord", Refused)):
+        with pytest.raises(kind, match=r"is node-01@alice\.media\.collective, not"):
             await park.connect(port, expected=federation.address(member, part))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing, nullcontext
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -259,3 +259,29 @@ async def test_the_coordinator_does_not_wait_for_a_silent_node_and_notices_its_r
         await asyncio.sleep(10)
         await home.directory.refresh()
     assert len(await home.directory.all_for_writing(b"key", 1)) == 4
+
+
+@pytest.mark.parametrize(("away_seconds", "is_sent"), [(18, True), (25, False)])
+def test_a_command_follows_its_only_node_to_a_new_address(away_seconds: int, is_sent: bool) -> None:
+    node, address = SlowNode(), "node-01@alice.media.collective"
+
+    async def dial(_: object, place: str) -> Any:
+        if place != "192.0.2.2:8003":
+            raise Unreachable("nothing listens")
+        return node
+
+    async def send() -> bool:
+        now = asyncio.get_running_loop().time
+        back_at = now() + away_seconds
+
+        async def locate() -> list[control_pb2.NodeLocation]:
+            if now() < back_at:
+                raise Unreachable("no storage node answers")
+            return [control_pb2.NodeLocation(address=address, lane_addresses=["192.0.2.2:8003"])]
+
+        old = control_pb2.NodeLocation(address=address, lane_addresses=["192.0.2.1:8003"])
+        async with aclosing(NodeClient(UploadPlan(b"", b"", b"", 8, b"", [old]), dial, locate=locate)) as client:
+            return await client.send(b"1" * 32, CHUNK)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner, nullcontext() if is_sent else pytest.raises(Unreachable):
+        assert runner.run(send())

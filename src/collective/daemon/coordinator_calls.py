@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from collective.core.unix_sockets import socket_address
 
 if TYPE_CHECKING:
     from collective.identity import Credentials, TrustStore
+    from collective.net.rpc.client import Channels
 
 Reply = TypeVar("Reply", bound=Message)
 CALL_TIMEOUT_SECONDS = 60.0
@@ -82,13 +83,10 @@ async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
 async def over_network(
     credentials: Credentials,
     trust: TrustStore,
-    places: Sequence[str],
-    connect_seconds: float,
+    choose: Callable[[Channels, FederatedAddress], Awaitable[str]],
     service: str = "Control",
-    on_found: Callable[[str], None] = lambda place: None,
 ) -> AsyncIterator[CoordinatorCalls]:
-    """As the component that `credentials` belong to, at whichever place connects first; `on_found` is told which.
-    Raises: Unreachable."""
+    """As the component that `credentials` belong to, at the place that `choose` returns. Raises: Unreachable."""
     from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
     from collective.net.rpc.client import Channels
 
@@ -96,8 +94,7 @@ async def over_network(
     connector = Connector(small_calls=True)  # a laptop's VPN may lose large packets
     channels = Channels(credentials, trust, connector)
     try:
-        place = await channels.first_place(coordinator, places, connect_seconds)
-        on_found(place)
+        place = await choose(channels, coordinator)
         unary, stream = partial(channels.unary, coordinator, place), partial(channels.stream, coordinator, place)
         yield CoordinatorCalls(unary, stream, service)
     finally:

@@ -9,9 +9,11 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
@@ -28,6 +30,9 @@ from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
 from collective.wire import feed_pb2
 
+if TYPE_CHECKING:
+    from collective.net.rpc.client import Channels
+
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0
 PROBE_SECONDS = 2.0
@@ -42,6 +47,7 @@ class CoordinatorSearch:
     home: HomeFolder
     domain: str
     _pause: Backoff | None = None  # until the next search; None while the coordinator answers
+    _has_searched: bool = False
 
     async def places(self) -> Sequence[str]:
         """HOST:PORT of the coordinator's gRPC ports as last known. Until one is `found`, mDNS and DNS are asked too,
@@ -80,7 +86,16 @@ class CoordinatorSearch:
                 return places
         return await self._search(places)
 
+    async def choose(self, places: Sequence[str], channels: Channels, coordinator: FederatedAddress) -> str:
+        """The one of `places_for_one_try` that connects. If other machines accept connections there, it searches."""
+        place = await channels.first_place(coordinator, places, GREETING_SECONDS)
+        if not self._has_searched and not await channels.connects(coordinator, place, GREETING_SECONDS):
+            place = await channels.first_place(coordinator, await self._search(places), GREETING_SECONDS)
+        self.found(place)
+        return place
+
     async def _search(self, last_places: Sequence[str]) -> Sequence[str]:
+        self._has_searched = True
         found = [*last_places, *await self._announced()]
         with contextlib.suppress(Misconfigured):
             if Home(self.home.path).config().network.dns:
@@ -116,5 +131,5 @@ async def open_remote_control(home: HomeFolder, name: str, clock: Clock) -> Asyn
     places = await search.places_for_one_try()
     await renew_if_ended(credentials, home.identity, places, clock)
     trust.set_root(credentials.root)
-    async with over_network(credentials, trust, places, GREETING_SECONDS, on_found=search.found) as calls:
+    async with over_network(credentials, trust, partial(search.choose, places)) as calls:
         yield calls

@@ -35,7 +35,8 @@ from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import control_pb2
 
 RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a coordinator answers few
-REGISTER_SECONDS = 60.0  # at the latest; a lost connection to the coordinator is noticed at once
+REGISTER_SECONDS = 60.0  # at the latest; a connection that the coordinator closes is noticed at once
+ADDRESS_SECONDS = 3.0  # between looks at this machine's address, after whose change the connection only falls silent
 POLL_SECONDS = 10.0  # between registrations by gRPC, where no connection shows that the coordinator has restarted
 RETRY_SECONDS = 0.3
 PATIENCE_SECONDS = 5.0  # before a failure is logged: the coordinator may be starting too
@@ -103,9 +104,19 @@ class Registration:
                 await asyncio.sleep(POLL_SECONDS)
                 continue
             try:
-                await is_set_within(connection.closed, REGISTER_SECONDS)
+                await self._until_due(connection, connection.peer_place or place, host, port)
             finally:  # a new connection shows the present certificate
                 connection.abort(Unreachable("the node registers again"))
+
+    async def _until_due(self, connection: DataConnection, coordinator: str, host: str, port: int) -> None:
+        """Return when it is time to register again: at once if this machine has got another address."""
+        own_place = partial(_published_data_address, host, port, coordinator)
+        before = own_place()
+        may_move = before != join_host_port(host, port)
+        seconds = ADDRESS_SECONDS if may_move else REGISTER_SECONDS
+        for _ in range(round(REGISTER_SECONDS / seconds)):
+            if await is_set_within(connection.closed, seconds) or own_place() != before:
+                return
 
     async def report_problem(self, places: Places, problem: CollectiveError) -> None:
         """Tell the coordinator why this node cannot serve, if it answers soon."""
@@ -187,7 +198,12 @@ class Registration:
             reply = await REGISTER_NODE.ask(connection, request, TIMEOUT_SECONDS)
         else:
             # a coordinator of an earlier release
-            async with over_network(self.credentials, self.trust, known, TIMEOUT_SECONDS, "Membership") as calls:
+            async with over_network(
+                self.credentials,
+                self.trust,
+                lambda channels, peer: channels.first_place(peer, known, TIMEOUT_SECONDS),
+                "Membership",
+            ) as calls:
                 reply = await calls.call(request, control_pb2.RegisterNodeReply, timeout_seconds=TIMEOUT_SECONDS)
         self.policy.update(_signing_key(reply.signing_certificate, self.credentials), reply.policy_epoch)
         take_authorities(self.identity, reply.root_certificate, reply.member_ca_certificate)

@@ -87,7 +87,8 @@ def unregistered_findings(addresses: Iterable[str], problems: Mapping[str, tuple
     """Nodes that this home had before its coordinator started, and still waits for. `problems`: why some do not
     start, and the remedy."""
     for address in sorted(addresses):
-        mend = f"start it; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
+        mend = "start it, with --coordinator HOST:PORT if it runs and does not find this machine"
+        mend += f"; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
         reason, mend = problems.get(address, ("", mend))
         yield Finding("error", f"{address} {UNREGISTERED}{reason and f': {reason}'}", mend, "node-down", address)
 

@@ -331,7 +331,8 @@ class StatusService:
             yield from unregistered_findings(unregistered - {embedded.address}, self.nodes.start_problems)
         yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error)
         yield from drain_notes(nodes, self.nodes.draining, embedded.address)
-        yield from storage_note(self.catalog.reader, nodes, embedded_log)
+        if not unregistered:
+            yield from storage_note(self.catalog.reader, nodes, embedded_log)
 
     def _member_findings(self, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:
         """About other members, and who admits them."""

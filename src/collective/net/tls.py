@@ -198,7 +198,8 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
     if isinstance(error, TimeoutError):
         return Unreachable(f"{who} did not answer in time", SILENT_HINT)
     if isinstance(error, ConnectionRefusedError):
-        return Unreachable(f"nothing listens for {who}", "its coordinator has to run there, at that port")
+        process = "its coordinator" if who.startswith("coord@") or "@" not in who else "that storage node"
+        return Unreachable(f"nothing listens for {who}", f"{process} has to run there, at that port")
     if isinstance(error, ConnectionResetError):
         return Unreachable(f"cannot reach {who}: the connection was closed")
     if isinstance(error, NoIpv6Route):

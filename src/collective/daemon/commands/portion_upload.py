@@ -31,6 +31,7 @@ from collective.transfer.content.upload import (
 from collective.wire import control_pb2
 
 ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds to their sum
+LOCATE_SECONDS = 3.0  # longer while the coordinator itself waits for a silent node
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,12 @@ async def open_upload(
     asked = control_pb2.BeginUploadRequest(path=files[0].path, owner=owner, size_bytes=size_bytes)
     begin = await _begin(control, side, files, asked)
     plan = UploadPlan.of(begin)
-    async with aclosing(NodeClient(plan, side.dial)) as client:
+
+    async def locate() -> Sequence[control_pb2.NodeLocation]:
+        request = _only_nodes(files[0].path, owner)
+        return (await control.call(request, control_pb2.BeginUploadReply, LOCATE_SECONDS)).nodes
+
+    async with aclosing(NodeClient(plan, side.dial, locate=locate)) as client:
         yield PortionUpload(plan, client, begin.key_name, side.reader, owner)
 
 
@@ -95,7 +101,7 @@ async def nodes_have(
     control: CoordinatorCalls, side: ReadSide, path: bytes, owner: str, chunks: Sequence[Chunk]
 ) -> bool:
     """Whether each chunk is on a node that answers. `path`: of a file that the caller may write."""
-    asked = control_pb2.BeginUploadRequest(path=path, owner=owner, size_bytes=INLINE_LIMIT_BYTES + 1, needed_bytes=0)
+    asked = _only_nodes(path, owner)
     for _ in range(TICKETS_TRIED):
         try:
             plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
@@ -106,6 +112,11 @@ async def nodes_have(
         except Unreachable:
             break
     return False
+
+
+def _only_nodes(path: bytes, owner: str) -> control_pb2.BeginUploadRequest:
+    """A request that needs no space, and is answered with the nodes."""
+    return control_pb2.BeginUploadRequest(path=path, owner=owner, size_bytes=INLINE_LIMIT_BYTES + 1, needed_bytes=0)
 
 
 async def _begin(

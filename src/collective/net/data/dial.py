@@ -52,7 +52,7 @@ class Dialer:
         self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
     ) -> DataConnection:
         """Connect to a component at one of its places; `handlers` answer what it asks. Raises: Unreachable, Refused (it
-        is another component, or not trusted)."""
+        is not trusted, or not the coordinator that is meant)."""
         self.trust.check_may_call(address.domain)
         ways = self.paths.to(address)
         is_patient = ways.is_indirect(place) or self.paths.is_last_resort(address)
@@ -78,7 +78,8 @@ class Dialer:
 
         def admit(connection: DataConnection, caller: DataCaller) -> None:
             if caller.peer.address != address:
-                raise Refused(f"{caller.seen_address} is {caller.peer.address}, not {address}")
+                kind = Refused if address.local_part == "coord" else Unreachable  # a node registers its new address
+                raise kind(f"{caller.seen_address} is {caller.peer.address}, not {address}")
 
         def ended(connection: DataConnection) -> None:
             memory.clear()

@@ -110,6 +110,13 @@ class Channels:
         except Unreachable:
             return places[0]
 
+    async def connects(self, peer: FederatedAddress, place: str, timeout_seconds: float) -> bool:
+        """Whether the peer is connected at this place, or connects in time; not if another machine answers there."""
+        with contextlib.suppress(TimeoutError), self._using(peer, place) as channel:
+            async with asyncio.timeout(timeout_seconds):
+                return await settled(channel)
+        return False
+
     async def close(self) -> None:
         """Close all channels; calls under way fail with Unreachable."""
         self._trust_watch.stop()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ from collective.wire import control_pb2, lane_pb2
 
 WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second; keep-alives extend it
 DIAL_TRIES = 8
+RESTART_SECONDS = 20.0  # a command tries at least for so long; mounts begin again by themselves
 SILENT_SECONDS = 30.0  # a node that was not reached in all tries has one at a time for so long
 SKIP_SECONDS = 30.0  # after a node failed or was late
 INDEX_SECONDS = 2.0  # for one of several nodes to answer from memory …
@@ -39,6 +41,8 @@ IDS_PER_QUESTION = 512
 WRITES_AT_ONCE = 2  # of one caller: one is on the line while the disk syncs the other
 NODE_FAILURES = (Unreachable, Misconfigured)  # the second is an error of its disk
 _Answer = TypeVar("_Answer")
+Locate = Callable[[], Awaitable[Sequence[control_pb2.NodeLocation]]]
+"""Where the nodes are now. Raises: CollectiveError."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +75,9 @@ class NodeClient:
     """Uploads chunks to the nodes of one plan. It skips chunks that any node has, and sends the rest to the first node
     with free space. May serve several uploads at once. Close it after the last."""
 
-    def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True) -> None:
-        """Not `is_own`: the nodes are another member's."""
-        self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
+    def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True, locate: Locate | None = None) -> None:
+        """Not `is_own`: the nodes are another member's. `locate`: for commands, to follow a node that has moved."""
+        self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own), locate) for node in plan.nodes]
         self.write_order = self._nodes
         self.used_at: dict[_Node, float] = {}  # when each node last took a chunk, or had one
         self._batches_used_at = self.used_at  # shared with the clients for contents, as the batches are
@@ -197,8 +201,16 @@ def _no_node() -> Unreachable:
 class _Node:
     """One node of a plan, dialled when needed, and again when the connection breaks."""
 
-    def __init__(self, node: control_pb2.NodeLocation, signed_ticket: bytes, dial: Dial, shared: SharedSender) -> None:
+    def __init__(
+        self,
+        node: control_pb2.NodeLocation,
+        signed_ticket: bytes,
+        dial: Dial,
+        shared: SharedSender,
+        locate: Locate | None,
+    ) -> None:
         self._shared = shared
+        self._locate = locate
         self._node = node
         self._signed_ticket = signed_ticket
         self._dial = dial
@@ -265,19 +277,29 @@ class _Node:
         """A call with the handle of this connection. A node that stays away is asked once in a while only."""
         now = asyncio.get_running_loop().time
         tries = DIAL_TRIES if now() >= self._silent_until else 1
-        pause = Backoff(0.2, 3.0)
-        for attempt in range(tries):
+        patience_seconds = RESTART_SECONDS if self._locate and tries > 1 else 0.0
+        pause, failed_at = Backoff(0.2, 3.0), math.inf
+        for attempt in itertools.count(1):
             try:
                 answer = await ask(*await self._open())
             except Unreachable:
-                if attempt == tries - 1:
+                failed_at = min(failed_at, now())
+                if attempt >= tries and now() >= failed_at + patience_seconds:
                     self._silent_until = now() + SILENT_SECONDS
                     raise
                 await asyncio.sleep(pause.next())
+                await self._relocate()
             else:
                 self._silent_until = self.skipped_until = 0.0
                 return answer
         raise AssertionError("the loop ends by return or raise")
+
+    async def _relocate(self) -> None:
+        if self._locate is not None:
+            with contextlib.suppress(CollectiveError):
+                self._node = next(
+                    (one for one in await self._locate() if one.address == self._node.address), self._node
+                )
 
     async def _open(self) -> tuple[DataConnection, int]:
         async with self._gate:
