@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from functools import partial
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from collective.cli.main import _own_home_around, collective
+from collective.cli.main import _own_home_around, collective, main
 from collective.core.errors import Misconfigured
 
 
@@ -51,3 +52,20 @@ def test_the_home_around_a_file_that_another_user_made(tmp_path: Path) -> None:
     (tmp_path / "home" / "identity").mkdir(parents=True)
     assert _own_home_around(str(tmp_path / "home" / "heads" / "one")) == str(tmp_path / "home")
     assert _own_home_around(str(tmp_path / "elsewhere" / "one")) == _own_home_around(None) == ""
+
+
+def test_a_remedy_says_that_it_needs_the_home_that_was_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def stderr_of(name: str, *words: str) -> str:
+        with contextlib.suppress(SystemExit):
+            main(["--home", str(tmp_path / name), *words])
+        return capsys.readouterr().err
+
+    monkeypatch.setenv("COLLECTIVE_HOME", str(tmp_path / "alice"))
+    stderr_of("bob", "federation", "init", "--domain", "bob.lan", "--member", "bob")
+    assert "add --home" not in stderr_of("bob", "versions", "/media/none"), "there is no other home"
+    stderr_of("alice", "federation", "init", "--domain", "alice.lan", "--member", "alice")
+    assert f"add --home {tmp_path / 'bob'} to such a command" in stderr_of("bob", "versions", "/media/none")
+    assert "add --home" not in stderr_of("alice", "versions", "/media/none")
+    assert "add --home" not in stderr_of("bob", "doctor"), "the start line has it"

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
+import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +16,7 @@ from click.core import ParameterSource
 
 from collective.cli.printing import note
 from collective.core.address import path_and_owner
-from collective.core.errors import Refused
+from collective.core.errors import CollectiveError, Refused
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
@@ -58,6 +61,15 @@ def current_folder() -> HomeFolder:
         context.meta["foreign_home"] = True  # a command may ask for its home several times
         note(f"this home belongs to another user, who may not use files that root makes in it: sudo -u '#{owner}' …")
     return home
+
+
+def note_other_home(remedies: Iterable[str]) -> None:
+    """Warn if these have a command that, typed as it stands, acts on another home of this machine than `--home`."""
+    if any(re.search(r"\bcollective [a-z]", remedy) for remedy in remedies):
+        with contextlib.suppress(CollectiveError, OSError):
+            home, usual = current_folder().path, HomeFolder(default_home())
+            if usual.is_made and not usual.path.samefile(home):
+                note(f"add --home {shlex.quote(str(home))} to such a command, or it acts on {usual.path}")
 
 
 def current_home(config_file: Path | None = None) -> Home:

@@ -8,7 +8,7 @@ from itertools import product
 
 import click
 
-from collective.cli.arguments import LET_SOMEBODY_IN, current_home
+from collective.cli.arguments import LET_SOMEBODY_IN, current_home, note_other_home
 from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
@@ -50,6 +50,7 @@ def doctor() -> None:
         say(f"{check.state:<7}  {check.subject:<{width}}  {check.message}", colour=COLOURS[check.state], first=7)
         if check.mend:
             say(f"{'':<{width + 11}}{check.mend}")
+    note_other_home(check.mend for check in checks)
     if any(check.state == "error" for check in checks):
         raise SystemExit(1)
 

@@ -112,9 +112,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if os.environ.get("COLLECTIVE_DEBUG") and not isinstance(error, CollectiveError):
             traceback.print_exc()
         print_error(explained := _explain(error, words))
+        if any(word.partition("=")[0] == "--home" for word in words):
+            from collective.cli.arguments import note_other_home
+
+            with _context_of(words):
+                note_other_home([explained.hint])
         if isinstance(error, OSError):
             _discard_output()
         _leave(codes_of(explained).exit_code)
+
+
+def _context_of(words: Sequence[str]) -> click.Context:
+    """The context of a command that has ended, for `current_folder`."""
+    context = collective.make_context("collective", [*option_words(words)])
+    context.obj, context.meta["foreign_home"] = context.params["home"], True  # that was said already
+    return context
 
 
 def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
@@ -122,8 +134,7 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
     if isinstance(error, NotFound):
         from collective.cli.mounted_paths import hint_for_mounted  # no command that works waits for it
 
-        with collective.make_context("collective", [*option_words(words)]) as context:
-            context.obj = context.params["home"]
+        with _context_of(words):
             error.hint = hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
     if isinstance(error, CollectiveError):
         error.hint = _hint_for_foreign_files(error.__cause__) or error.hint

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from collective.cli.arguments import current_folder
+from collective.cli.arguments import current_folder, note_other_home
 from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.report_text import (
     ask_paths,
@@ -51,7 +51,7 @@ def status(show_connections: bool) -> None:
         print_json(document)
         return
     say(headline(document))
-    say_lines(finding_lines(document))
+    _print_findings(document)
     state = "" if document["running"] else "  (left the federation)" if document["left"] else "  (not running)"
     say(f"{document['address']} of {document['federation']}{state}")
     say_lines(map(_node_line, document["nodes"]), "  ")
@@ -87,6 +87,11 @@ def status(show_connections: bool) -> None:
         say(f"  pending {row['owner']}  {changes} {row['state']}{reason}  ({row['mend']})")
     for row in [row for row in document["conflicts"] if not row.get("resolved")][:CONFLICTS_SHOWN]:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")
+
+
+def _print_findings(document: dict[str, Any]) -> None:
+    say_lines(finding_lines(document))
+    note_other_home(finding["mend"] for finding in (*document["findings"], *document["notes"]))
 
 
 def _mount_line(mount: dict[str, Any]) -> str:
@@ -212,7 +217,7 @@ def check(verbose: bool) -> None:
         print_json({"exit_code": code, "summary": summary(report), **report})
         raise SystemExit(code)
     say(summary(report))
-    say_lines(finding_lines(report))
+    _print_findings(report)
     if verbose:
         for title, lines in (
             ("Processes", _processes(report)),

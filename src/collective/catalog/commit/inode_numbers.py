@@ -164,8 +164,7 @@ def take_some(writer: FeedWriter, store_id: bytes, count: int) -> range:
     if taken is None:
         store = writer.reader.store(store_id)
         raise Unreachable(
-            f"this home has no inode numbers for new files in {path_text(store.path)},"
-            " and only the owner gives them",
+            f"this home has no inode numbers for new files in {path_text(store.path)}, and only the owner gives them",
             f"try again when this home reaches {store.owner}, or save in a DataStore of your own",
         )
     return taken
