@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -94,3 +95,24 @@ def test_a_full_home_names_the_causes_that_can_apply(
     request = control_pb2.RegisterNodeRequest(federated_address="node-01@alice.media.collective", capacity=OFFERED)
     nodes.register(request).status = lane_pb2.NodeStatusReply(capacity_bytes=capacity_bytes, lacks_inodes=lacks_inodes)
     assert [cause for cause in ("snapshot", "inodes") if cause in nodes._full(1, 0).hint] == causes
+
+
+@pytest.mark.parametrize(
+    ("other", "is_draining", "severity"),
+    [
+        ({}, False, "note"),
+        ({}, True, "warning"),
+        ({"free_bytes": 1}, False, "warning"),
+        ({"is_read_only": True}, False, "warning"),
+        ({"lacks_inodes": True}, False, "warning"),
+    ],
+)
+def test_a_full_node_is_no_problem_while_another_has_room(
+    other: dict[str, Any], is_draining: bool, severity: str
+) -> None:
+    names = [f"node-0{number}@alice.media.collective" for number in (1, 2)]
+    nodes = [NodeRecord(parse_address(name), OFFERED, {}, [], []) for name in names]
+    nodes[0].status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED)
+    nodes[1].status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, **{"free_bytes": OFFERED, **other})
+    found, *_ = node_findings(nodes, {names[1]: None} if is_draining else {}, "", ("", ""))
+    assert (found.kind, found.subject, found.severity) == ("disk-full", names[0], severity)

@@ -62,6 +62,7 @@ def node_findings(
             hint if reason else f"collective logs --process node says why ({embedded_log}); it is tried again",
             "node-down",
         )
+    with_room = [node.address.local_part for node in nodes if str(node.address) not in draining and _has_room(node)]
     for node in nodes:
         name = str(node.address)
         if node.status is None:
@@ -75,8 +76,8 @@ def node_findings(
             if name not in draining:
                 mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
-        elif name not in draining:
-            yield from _free_space_findings(name, node.status, node.capacity_bytes)
+        elif name not in draining and not _has_room(node):
+            yield _full_node(name, node.status, node.capacity_bytes, with_room)
         if (obstacle := draining.get(name)) and not node.is_empty:
             mend = obstacle.hint or "it is tried again every minute"
             mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
@@ -133,19 +134,29 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         yield Finding("warning", f"{name} set {broken} aside", broken_mend, "chunks-broken", name)
 
 
-def _free_space_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int) -> Iterable[Finding]:
-    """A node that takes nothing more, or soon will not."""
+def _has_room(node: NodeRecord) -> bool:
+    status = node.writable_status
+    return status is not None and not status.lacks_inodes and status.free_bytes > status.capacity_bytes // FULL_SHARE
+
+
+def _full_node(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, with_room: Sequence[str]) -> Finding:
+    """A node that takes nothing more, or soon will not. `with_room`: the nodes that take new data in its place."""
     if status.lacks_inodes:
-        message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
-        yield Finding("warning", message, INODES_HINT, "disk-full", name)
-    elif status.free_bytes <= status.capacity_bytes // FULL_SHARE:
+        message, mend = (
+            f"{name} takes no new files: no inodes are left on its disk, whatever space is free",
+            INODES_HINT,
+        )
+    else:
+        message = f"{name} is nearly full"
         mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
         if offered_bytes > status.capacity_bytes and status.last_disk_hint and not status.last_disk_error:
             mend += f"; {status.last_disk_hint}"
         elif offered_bytes > status.capacity_bytes:
             reserve = format_size(status.reserve_bytes)
             mend += f"; its disk is smaller than --storage says, and the last {reserve} of it stay free"
-        yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
+    if with_room:
+        return Finding("note", f"{message}; there is room on {' and '.join(with_room)}", "", "disk-full", name)
+    return Finding("warning", message, mend, "disk-full", name)
 
 
 def node_contents(used_bytes: int, chunk_count: int) -> str:
