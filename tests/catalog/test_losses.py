@@ -24,6 +24,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.requests.versions import list_versions
+from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import Conflict
 from collective.core.layout import ChunkReference, encode_page
@@ -302,6 +303,24 @@ def test_all_lost_files_are_counted_and_those_without_a_copy_named(federation: T
     assert "309 files cannot be read" in gone
     assert "known: /media/" in gone
     assert lost_files(alice.writer) == sorted(f"/media/{version.hex()}" for version in versions[290:-1])
+
+
+def test_copies_and_hard_links_of_a_lost_file_are_named_whatever_the_library_holds(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    (version,) = put_versions(alice, store, 1, [ALICE])
+    path = b"/media/" + version.hex().encode()
+    commit_path(alice, operation_id(), control_pb2.CopyPath(source=path, destination=b"/media/x-copy"), "")
+    link = feed_pb2.Link(inode=alice.reader.tree.resolve(path).number, parent=ROOT_NUMBER, name=b"x-link")
+    alice.writer.append_store(store, operations=[feed_pb2.TreeOperation(id=operation_id(), link=link)])
+    holdings.lose(alice.writer, [(store, version)])
+    (finding,) = lost_file_findings(alice.writer, {})
+    assert finding.message.startswith("3 files cannot be read")
+    assert lost_files(alice.writer) == [path.decode(), "/media/x-copy", "/media/x-link"]
+    put_versions(alice, store, 1, [ALICE])  # answers are cached until the next change
+    few = steps(alice, lambda: lost_files(alice.writer))
+    put_versions(alice, store, 300, [ALICE])
+    assert steps(alice, lambda: lost_files(alice.writer)) < few + 300
 
 
 def test_a_lost_version_is_marked_and_replaces_no_file(federation: TestFederation) -> None:

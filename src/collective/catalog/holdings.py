@@ -360,14 +360,16 @@ def count_lost_by_holder(writer: FeedWriter, away: Set[str]) -> Counter[str]:
     return sum((Counter(dict.fromkeys(holders.split(","), count)) for holders, count in rows), Counter())
 
 
-def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[bytes, bytes]]]:
-    """Of all `versions_lost`: how many another home holds, how many others are a file's present content, and examples
-    of those. Not for event loops."""
+def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[bytes, int, bytes]]]:
+    """Of all `versions_lost`: how many another home holds, how many paths have one of the others as their present
+    content, and examples of those as (store, number of the folder, name). Not for event loops."""
     database, own = writer.database, writer.own_domain
     ((lost, held),) = database.rows(f"SELECT count(*), total(EXISTS ({_HELD_BY_OTHERS})) {_TO_FETCH}", own, "[]")
     query = (
-        f"SELECT count(*) OVER (), v.feed_id, v.version_id {_TO_FETCH} AND NOT EXISTS ({_HELD_BY_OTHERS}) AND EXISTS"
-        " (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = f.tree) ORDER BY v.seq LIMIT ?3"
+        "SELECT count(*) OVER (), x.feed_id, n.parent, n.name FROM (SELECT v.feed_id, v.version_id, v.seq, f.tree"
+        f" {_TO_FETCH} AND NOT EXISTS ({_HELD_BY_OTHERS})) x CROSS JOIN inodes i INDEXED BY inodes_by_version"
+        " ON i.version_id = x.version_id AND i.store = x.tree CROSS JOIN links n INDEXED BY links_by_inode"
+        " ON n.store = i.store AND n.inode = i.number ORDER BY x.seq LIMIT ?3"
     )
     rows = database.rows(query, own, "[]", examples) if lost > held else []
     return int(held), rows[0][0] if rows else 0, [row[1:] for row in rows]

@@ -476,9 +476,13 @@ def lost_files(writer: FeedWriter) -> list[str]:
     return sorted(_paths_of(writer, holdings.count_lost(writer, LOST_LISTED)[2]))
 
 
-def _paths_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> list[str]:
-    tree = writer.reader.tree.committed()
-    return [path_text(tree.path_of_version(*version)) for version in versions]
+def _paths_of(writer: FeedWriter, places: Iterable[tuple[bytes, int, bytes]]) -> Iterable[str]:
+    """The DataStore's path stands in where its names cannot be read, or the folder was removed meanwhile."""
+    tree, stores = writer.reader.tree.committed(), {store.feed_id: store for store in writer.reader.datastores()}
+    for store_id, parent, name in places:
+        store = stores[store_id]
+        folder = tree.own_path(store, parent) if store.readable else None
+        yield path_text(store.path if folder is None else folder + b"/" + name)
 
 
 def checking_findings(copies: int) -> Iterable[Finding]:
