@@ -389,6 +389,21 @@ async def test_a_datastore_inside_an_adopted_one_is_adopted_by_its_path(world: W
     assert (reply.datastore.path, reply.datastore.owner) == (b"/media/kids", f"bob@{FEDERATION}")
 
 
+async def test_a_members_datastore_that_gives_way_is_named_and_gets_its_path_back(world: World) -> None:
+    datastores.create_datastore(world.carol.writer, b"/films", 0, 2, {})
+    world.remove_alice()
+    assert f"adopt /media@{ALICE}`" in next(removed_member_notes(world.carol.writer)).mend
+    request = control_pb2.AdoptDataStoreRequest(path=b"/media", new_path=b"/films")
+    moved, way_out, *_ = (await ControlService(world.bob, Mock()).adopt_datastore(Mock(), request)).notes
+    assert moved.startswith(f"/films of carol@{FEDERATION} shows as /films@{CAROL} ")
+    assert way_out.endswith("collective datastore rename /films NEW_PATH")
+    world.federation.sync()
+    with pytest.raises(Conflict, match=f"it is /films@{BOB} now"):
+        world.adopt(world.carol)
+    datastores.rename_datastore(world.bob.writer, b"/films", b"/old")
+    assert world.bob.reader.tree.datastore_at(b"/films")[0].owner == CAROL
+
+
 def test_a_copy_that_was_given_up_serves_the_adopter(world: World) -> None:
     """It is the last one, so its version is not released either."""
     holdings.lose(world.carol.writer, [(world.old.feed_id, film) for film in world.films])

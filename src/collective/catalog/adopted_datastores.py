@@ -136,8 +136,10 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
 def _resumable_adoption(writer: FeedWriter, old: DataStore) -> DataStore | None:
     """This home's unfinished adoption of `old`, if any. Raises: Conflict (another member adopts it, or it is done)."""
     for store in adoptions_of(writer, old):
-        shown = path_text(store.path_before)
+        shown = path_text(store.path_before if store.is_deleted else writer.reader.tree.shown_path(store))
         if store.owner != writer.own_domain:
+            if store.is_deleted or store.is_hidden:  # its plain path may lead to another DataStore here
+                shown += f"@{store.owner}"
             whose = member_identity(store.owner)
             raise Conflict(f"{whose} has adopted it: it is {shown} now", f"ask {whose} for rights in it")
         if store.adopted_whole:

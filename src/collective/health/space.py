@@ -133,14 +133,20 @@ def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:
     """Copies here of removed members' DataStores that are neither adopted nor purged."""
     reader, held = writer.reader, Counter[str]()
     removed, here = reader.removed_members(), copy_totals(reader, "feed_id", domain=reader.own_domain)
-    for store in (one for one in reader.datastores() if one.owner in removed and one.feed_id in here):
+    adopt: dict[str, str] = {}
+    stores = (one for one in reader.datastores() if one.owner in removed and one.feed_id in here)
+    for store in sorted(stores, key=lambda one: not one.readable):
         if not store.is_hidden and not any(one.adopted_whole for one in adoptions_of(writer, store)):
             held[store.owner] += here[store.feed_id].held_bytes
+            if not store.is_deleted:
+                address = shlex.quote(f"{path_text(store.path)}@{store.owner}")
+                where = "" if store.readable else ", at a home that may read them"
+                adopt.setdefault(store.owner, f"`collective datastore adopt {address}` keeps its files{where}; ")
     for domain, size_bytes in sorted((+held).items()):
         yield Finding(
             "note",
             f"this home holds {format_size(size_bytes)} of {member_identity(domain)}, who was removed",
-            f"`collective datastore adopt` keeps such files; `collective federation purge {domain}` frees the space",
+            f"{adopt.get(domain, '')}`collective federation purge {domain}` frees the space",
             "removed-member-copies",
             domain,
         )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from shlex import quote
 
 from collective.catalog import Catalog, DataStore, datastores
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from
@@ -136,10 +137,24 @@ class ControlService:
         async with self._adopting:
             if outdated := own_outdated_adoption(self.catalog.writer, old):
                 return await self._adopt_late_files(old, outdated)
-        before = self._active_grants()
+        before, in_place = self._active_grants(), self._at_own_paths()
         new = await self._adopt(old, request.new_path or old.path)
-        info = await asyncio.to_thread(self.info, new)
-        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self._grant_notes(before, new))
+        notes = [*self._displaced_notes(in_place, new), *self._grant_notes(before, new)]
+        return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, new), created=True, notes=notes)
+
+    def _at_own_paths(self) -> set[bytes]:
+        """The DataStores that this home shows at the paths that their owners gave them."""
+        reader = self.catalog.reader
+        return {store.feed_id for store in reader.datastores() if reader.tree.shown_path(store) == store.path}
+
+    def _displaced_notes(self, in_place: set[bytes], new: DataStore) -> list[str]:
+        """What an adoption has moved aside. `moved_aside` cannot foresee it: `new` takes the old one's precedence."""
+        reader, displaced = self.catalog.reader, in_place - self._at_own_paths()
+        stores = [store for store in reader.datastores() if store.feed_id in displaced]
+        notes = [_shows_as(store.owner, store.path, reader.tree.shown_path(store)) for store in stores]
+        if not all(store.is_orphaned for store in stores):
+            notes.append(f"to free the path again: collective datastore rename {quote(path_text(new.path))} NEW_PATH")
+        return notes
 
     async def _adopt_late_files(self, old: DataStore, new: DataStore) -> control_pb2.DataStoreReply:
         try:
@@ -212,10 +227,7 @@ class ControlService:
         return store
 
     def _moved_aside(self, path: bytes) -> list[str]:
-        return [
-            f"{path_text(old)} of {member_identity(owner)} shows as {path_text(new)} at this home from now on"
-            for owner, old, new in moved_aside(self.catalog.writer, path)
-        ]
+        return [_shows_as(*moved) for moved in moved_aside(self.catalog.writer, path)]
 
     def _active_grants(self) -> ActiveGrants:
         """The grants that are in effect in this home's DataStores."""
@@ -286,6 +298,10 @@ class ControlService:
             if domain not in known and quota_bytes:
                 raise Refused(f"{member} is no member", "see them: collective federation members")
             limits.member_quotas[domain] = quota_bytes
+
+
+def _shows_as(owner: str, path: bytes, shown: bytes) -> str:
+    return f"{path_text(path)} of {member_identity(owner)} shows as {path_text(shown)} at this home from now on"
 
 
 def _check_may_loosen(caller: Caller, store: DataStore, limits: control_pb2.DataStoreLimits) -> None:
