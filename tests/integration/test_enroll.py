@@ -322,6 +322,8 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     assert not nodes_down()
     wait_for(lambda: not alice.status()["returning_space"]["waits_for"], "deletion to go on")
     alice.stop()
+    checks = alice.run("doctor", "--json").json["checks"]
+    assert [check["subject"] for check in checks].count("disk") == 1, "that of the database alone"
     alice.start("--storage", "1GB")
     wait_for(lambda: alice.status()["nodes"], "the node")
 

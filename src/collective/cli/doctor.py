@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from itertools import product
@@ -64,8 +65,7 @@ def _run_checks(home: Home) -> list[Check]:
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         home.config()  # a fault in it would keep the coordinator from starting
-        began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
-        return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
+        return [stopped, *check_machine(home, [home.last_storage_path()] if _has_own_disk(home) else [], clock.wall())]
     own = f"{EMBEDDED_NODE}@"  # the disks of the other nodes are on other machines
     disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and node["address"].startswith(own)]
     network = [
@@ -85,6 +85,18 @@ def _run_checks(home: Home) -> list[Check]:
             for finding in document["findings"]
         ),
     ]
+
+
+def _has_own_disk(home: Home) -> bool:
+    """Whether the coordinator's own node has run on a disk, and was not revoked since."""
+    if not any(home.path.glob(f"{EMBEDDED_NODE}.disk")):  # what the node remembers of its disk
+        return False
+    try:
+        with home.reading() as reader:
+            record = reader.own_member_record()
+    except (CollectiveError, OSError, sqlite3.Error):  # the checks of database and certificates report it
+        return True
+    return not record.ByteSize() or any(node.address.startswith(f"{EMBEDDED_NODE}@") for node in record.nodes)
 
 
 def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:
