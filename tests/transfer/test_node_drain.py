@@ -126,6 +126,22 @@ async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:
     assert list(filter(home.first.store.has, ids)) == ids[2 * CHUNKS_AT_ONCE :]
 
 
+async def test_an_obstacle_ends_with_the_first_portion_that_moves(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(home.first, 2)
+    monkeypatch.setattr(node_drain, "CHUNKS_AT_ONCE", 1)
+    home.drain.begin("node-01")
+    home.nodes.draining[f"node-01@{OWN}"] = earlier = Unreachable("node-02 did not answer")
+    push, seen = home.nodes.client.push, []
+
+    async def watch(*arguments: Any) -> lane_pb2.PushReply:
+        seen.append(home.nodes.draining[f"node-01@{OWN}"])
+        return await push(*arguments)
+
+    monkeypatch.setattr(home.nodes.client, "push", watch)
+    await home.drain.tick(0.0)
+    assert seen == [earlier, None]
+
+
 async def test_room_is_limited_after_a_refusal_or_a_lasting_outage(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restart of the nodes must not have other homes stand in for this one."""
     await home.nodes.refresh()

@@ -129,6 +129,8 @@ class NodeDrain:
                 has_moved |= bool(await self.move(node, portion, others, None if is_leaving else node))
             except UnreadableChunks as error:
                 obstacle = error.bare()
+            if str(node.address) in self.nodes.draining:  # at once: the round may take days
+                self.nodes.draining[str(node.address)] = obstacle
         if obstacle is not None:
             raise obstacle
         if has_moved and is_leaving and not await self.nodes.client.chunks_after(node, b""):
