@@ -5,13 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from unittest.mock import patch
 
-from support.catalogs import FEDERATION, TestFederation
+from support.catalogs import FEDERATION, TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
-from collective.catalog import datastores
+from collective.catalog import datastores, holdings
 from collective.catalog.feeds import rollback_check
 from collective.gossip import State
-from collective.health.component_findings import invited_members, invited_notes, peer_findings, storage_note
+from collective.health.component_findings import (
+    full_storage_remedy,
+    invited_members,
+    invited_notes,
+    overflow_notes,
+    peer_findings,
+    storage_note,
+)
 from collective.transfer.feeds.gossip_view import PeerState
 
 
@@ -64,3 +71,21 @@ def test_the_removal_of_a_member_with_a_longer_name_is_not_this_homes(tmp_path: 
     alice, other = TestFederation(tmp_path).add("alice"), f"aunt-alice.{FEDERATION}"
     peers = {other: PeerState(State.DEAD, "", None, 0, 0, f"{other} was removed from the federation")}
     assert "removed" not in [finding.kind for finding in peer_findings(alice.reader, peers, frozenset())]
+
+
+def test_remedies_are_those_that_work_at_this_home(tmp_path: Path) -> None:
+    """alice admits members, and holds nothing but bob's copies."""
+    federation = TestFederation(tmp_path)
+    alice, bob, carol = map(federation.add, ("alice", "bob", "carol"))
+    store = datastores.create_datastore(bob.writer, b"/media", 0, 3, {}).feed_id
+    versions = put_versions(bob, store, 1, [home.own_domain for home in (bob, alice, carol)])
+    federation.sync()
+    for host in (alice, carol):
+        holdings.hold(host.writer, store, versions)
+    federation.sync()
+    assert "trash empty" in full_storage_remedy(bob.reader)
+    assert full_storage_remedy(alice.reader).startswith(f"copies for bob@{FEDERATION} take the space: add storage")
+    (left,) = peer_findings(bob.reader, {carol.own_domain: PeerState(State.LEFT, "", None, 0, 0, "")}, frozenset())
+    assert f"remove {carol.own_domain} at the home that admits members (alice@{FEDERATION})" in left.mend
+    assert ["--replicas" in one.mend for n in (1, 2) for one in overflow_notes(bob.reader, {store: n})] == [False, True]
+    federation.close()

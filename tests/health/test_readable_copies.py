@@ -170,6 +170,13 @@ def test_no_copies_are_promised_of_files_that_no_home_holds(alice: Catalog) -> N
     assert "no copies can be made" in finding.mend
 
 
+@pytest.mark.parametrize("refusal", ["the storage of this home is full", "the storage is full"])
+def test_a_full_friend_does_not_read_as_a_full_disk_here(alice: Catalog, refusal: str) -> None:
+    lacking = replace(counted(alice, []), below_target=2)
+    (finding,) = copy_findings(lacking, {"bob": f"{refusal}: 1 MB wanted"}, 3, set())
+    assert finding.mend.startswith("bob: its storage is full: 1 MB wanted; ask for more storage there")
+
+
 def test_one_copy_is_named_in_the_singular() -> None:
     assert _describe_copies({"replicas": 1, "below_target": 1}, is_running=True) == "1 file below 1 copy"
     perhaps = _describe_copies({"replicas": 1, "below_target_now": 2}, is_running=True)

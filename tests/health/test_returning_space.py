@@ -31,4 +31,8 @@ def test_a_quota_full_of_earlier_versions_is_reported_with_what_helps(
     assert (finding.kind, finding.subject) == ("quota-spent", "/old films")
     assert "take 1.10 kB" in finding.message
     assert "collective trash empty '/old films' --versions" in finding.mend
+    request = control_pb2.CreateDataStoreRequest(path=b"/old films", limits={"append_only": True})
+    datastores.configure_datastore(alice.writer, request)
+    (finding,) = space.findings()
+    assert "trash empty" not in finding.mend, "it would be refused"
     federation.close()

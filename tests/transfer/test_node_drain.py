@@ -313,12 +313,20 @@ def obstacle(home: Home) -> str:
     return f"{found.message.partition(': ')[2]}; {found.mend}"
 
 
+async def test_the_node_that_refuses_chunks_as_full_is_named(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(home.first, 2)
+    monkeypatch.setattr(home.nodes.client, "push", AsyncMock(side_effect=Full("it is full", "make room on its disk")))
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert obstacle(home).startswith("at node-02, it is full; at node-02: make room on its disk")
+
+
 async def test_room_is_the_remedy_only_where_it_is_lacking(home: Home) -> None:
     await fill(home.first, 1)
     home.nodes.promised_bytes = lambda: 1 << 40
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
-    assert "make room" in obstacle(home)
+    assert "make room on the disk of node-02" in obstacle(home)
     await home.second.server.stop()
     await home.nodes.refresh()
     await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)

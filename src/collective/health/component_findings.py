@@ -6,13 +6,13 @@ import errno
 import os
 import shlex
 import shutil
-from collections.abc import Container, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence, Set
 from pathlib import Path
 
 from collective.catalog import holdings
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import path_text
-from collective.catalog.queries.copy_totals import totals_at
+from collective.catalog.queries.copy_totals import copy_totals, totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.core.disk_errors import INODES_HINT, disk_error
@@ -23,6 +23,7 @@ from collective.core.sizes import format_count, format_size, format_span
 from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import CHECKING, MEMBER_NODE_DOWN, Finding
+from collective.health.member_findings import removal_words
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.record import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
@@ -40,6 +41,7 @@ HOME_DISK_SLOW_SECONDS = 5.0  # a busy disk takes a second or two
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
 REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
+FREE_OWN_FILES = "give up what was removed (`collective trash empty`), remove files, or add storage"
 UNREGISTERED = "has not answered since the coordinator started"
 SHUT_OUT = ("removed", "replaced")  # kinds of findings: other homes refuse this one
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
@@ -50,10 +52,11 @@ def node_findings(
     draining: Mapping[str, CollectiveError | None],
     embedded_log: str,
     start_error: tuple[str, str],
+    when_full: Callable[[], str] = lambda: FREE_OWN_FILES,
 ) -> Iterable[Finding]:
     """Problems of this home's nodes. `draining`: the nodes being drained by address, each with the error that blocks
     it, if any. `embedded_log`: the log of the coordinator's own node, "" if it has none. `start_error`: why that node
-    does not start, and the remedy."""
+    does not start, and the remedy. `when_full` gives the remedy for a full node."""
     reason, hint = start_error
     if embedded_log and all(node.address.local_part != "node-01" for node in nodes):
         yield Finding(
@@ -77,7 +80,7 @@ def node_findings(
                 mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
         elif name not in draining and not _has_room(node):
-            yield _full_node(name, node.status, node.capacity_bytes, with_room)
+            yield _full_node(name, node.status, node.capacity_bytes, with_room, when_full())
         if (obstacle := draining.get(name)) and not node.is_empty:
             mend = obstacle.hint or "it is tried again every minute"
             mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
@@ -139,7 +142,9 @@ def _has_room(node: NodeRecord) -> bool:
     return status is not None and not status.lacks_inodes and status.free_bytes > status.capacity_bytes // FULL_SHARE
 
 
-def _full_node(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, with_room: Sequence[str]) -> Finding:
+def _full_node(
+    name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, with_room: Sequence[str], remedy: str
+) -> Finding:
     """A node that takes nothing more, or soon will not. `with_room`: the nodes that take new data in its place."""
     if status.lacks_inodes:
         message, mend = (
@@ -148,7 +153,7 @@ def _full_node(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, 
         )
     else:
         message = f"{name} is nearly full"
-        mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
+        mend = remedy
         if offered_bytes > status.capacity_bytes and status.last_disk_hint and not status.last_disk_error:
             mend += f"; {status.last_disk_hint}"
         elif offered_bytes > status.capacity_bytes:
@@ -157,6 +162,19 @@ def _full_node(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, 
     if with_room:
         return Finding("note", f"{message}; there is room on {' and '.join(with_room)}", "", "disk-full", name)
     return Finding("warning", message, mend, "disk-full", name)
+
+
+def full_storage_remedy(reader: Reader) -> str:
+    """What frees space, by whose copies this home holds."""
+    here = copy_totals(reader, "owner", domain=reader.own_domain)
+    owners = sorted((owner for owner in here if here[owner].held_bytes), key=lambda owner: -here[owner].held_bytes)
+    if not owners or reader.own_domain in owners:
+        return FREE_OWN_FILES if reader.own_datastores() else "add storage"
+    whose = ", ".join(map(member_identity, owners[:NAMED_AT_MOST])) + (", …" if owners[NAMED_AT_MOST:] else "")
+    return (
+        f"copies for {whose} take the space: add storage, or ask for files to be removed there;"
+        " a lower --pledge keeps further copies out"
+    )
 
 
 def node_contents(used_bytes: int, chunk_count: int) -> str:
@@ -197,10 +215,11 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
     for store_id, homes in stuck.items():
         path = path_text(reader.store(store_id).path)
         few = "no other home answers and has" if homes == 1 else f"fewer than {homes} other homes answer and have"
+        fewer = f"ask for fewer copies: collective datastore set {shlex.quote(path)} --replicas N"
         yield Finding(
             "note",
             f"this home is nearly full, and files of {path} cannot move: {few} room",
-            f"invite another home, or ask for fewer copies: collective datastore set {shlex.quote(path)} --replicas N",
+            f"invite another home, or {'add storage' if homes == 1 else fewer}",
             "overflow-stuck",
             path,
         )
@@ -263,7 +282,7 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
                 "warning",
                 f"{domain} left; copies of your files lie there and cannot be reached: {count}",
                 "it comes back with `--come-back` added to its start command; if it is not to:"
-                f" collective federation remove {domain}, and others get its copies",
+                f" {removal_words(reader, domain)}, and others get its copies",
                 "member-left",
                 domain,
             )
@@ -305,7 +324,7 @@ def invited_notes(writer: FeedWriter, invited: Set[str]) -> Iterable[Finding]:
                 f"{member.domain} was admitted and has never connected",
                 f"start the coordinator there; if it runs, collective ping {member_identity(member.domain)} shows which"
                 " address is dialled, and `network.peers` of config.json takes another;"
-                f" if it is not to come: collective federation remove {member.domain}",
+                f" if it is not to come: {removal_words(writer.reader, member.domain)}",
                 "member-invited",
                 member.domain,
             )

@@ -16,6 +16,15 @@ ROOT_SILENT_SECONDS = 30 * 86400.0
 UPDATE_SECONDS = 90 * 86400.0  # before a home of an earlier version stops
 
 
+def removal_words(reader: Reader, domain: str) -> str:
+    """The command that removes a member, with where to type it unless that is here."""
+    signer = reader.root_state().signer
+    where = "" if signer == reader.own_domain else " at the home that admits members"
+    if where and signer and signer != domain:
+        where += f" ({member_identity(signer)})"
+    return f"collective federation remove {domain}{where}"
+
+
 def access_findings(writer: FeedWriter) -> Iterable[Finding]:
     """Members that can read nothing here: without a usable key on their member record, or not confirmed after an
     invite."""
@@ -31,7 +40,8 @@ def access_findings(writer: FeedWriter) -> Iterable[Finding]:
         yield Finding(
             "warning",
             f"{member_identity(domain)} joined and waits for access to your files",
-            f"is it who you invited? collective federation invite confirm {domain}; if not: federation remove {domain}",
+            f"is it who you invited? collective federation invite confirm {domain};"
+            f" if not: {removal_words(writer.reader, domain)}",
             "member-unconfirmed",
             domain,
         )

@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from collective.catalog import Catalog
@@ -22,6 +23,7 @@ from collective.health.component_findings import (
     drain_notes,
     failed_findings,
     full_member_notes,
+    full_storage_remedy,
     invited_members,
     invited_notes,
     lost_file_findings,
@@ -329,7 +331,8 @@ class StatusService:
             embedded_log = ""
         else:
             yield from unregistered_findings(unregistered - {embedded.address}, self.nodes.start_problems)
-        yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error)
+        when_full = partial(full_storage_remedy, self.catalog.reader)
+        yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error, when_full)
         yield from drain_notes(nodes, self.nodes.draining, embedded.address)
         if not unregistered:
             yield from storage_note(self.catalog.reader, nodes, embedded_log)

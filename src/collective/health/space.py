@@ -106,12 +106,16 @@ class ReturningSpace:
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:
                 path = path_text(store.path)
+                other = (
+                    f"delete them for good, if none is needed: collective trash empty {shlex.quote(path)} --versions"
+                )
+                if store.limits.append_only:
+                    other = "wait until they expire (`collective df`): the DataStore is append-only"
                 yield Finding(
                     "warning",
                     f"removed files and earlier versions in {path} take {format_size(size_bytes)}; beyond its quota of"
                     f" {format_size(quota)} they leave less room for files",
-                    f"raise it: collective datastore set {shlex.quote(path)} --quota SIZE; or delete them for good,"
-                    f" if none is needed: collective trash empty {shlex.quote(path)} --versions",
+                    f"raise it: collective datastore set {shlex.quote(path)} --quota SIZE; or {other}",
                     "quota-spent",
                     path,
                 )

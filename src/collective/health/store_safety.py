@@ -3,6 +3,7 @@ a file is, and how old its newest complete backup is."""
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -30,6 +31,7 @@ from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
 _KEYS, _SNAPSHOT = "keys", "snapshot"
+_STORAGE_FULL = re.compile("^the storage (of this home )?is full")  # a member's refusal, worded for its own home
 
 
 @dataclass(frozen=True)
@@ -219,13 +221,19 @@ def copy_findings(
     store, path = safety.store, safety.path
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
-        mend = "; ".join(f"{member}: {reason}" for member, reason in sorted(reasons.items()))
+        mend = "; ".join(
+            f"{member}: {_STORAGE_FULL.sub('its storage is full', reason)}"
+            for member, reason in sorted(reasons.items())
+        )
+        if any(map(_STORAGE_FULL.match, reasons.values())):
+            mend += "; ask for more storage there, invite another home, or remove files (`collective trash empty`)"
         if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:
             mend = "no home that answers is known to hold them, so no copies can be made"
         if not mend and not has_storage:
             mend = "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
         if lost := reasons.keys() & silent_members:
-            mend += f"; if a home is gone for good: collective federation remove {min(lost)}, and others get its copies"
+            mend += f"; if a home is gone for good: collective federation remove {min(lost)} at the home that admits"
+            mend += " members, and others get its copies"
         if homes < store.replicas:  # no waiting helps
             there = "there is only this home" if homes == 1 else f"there are only {homes} homes"
             fewer = f"collective datastore set {shlex.quote(path)} --replicas {homes}"

@@ -206,13 +206,16 @@ class NodeDirectory:
         )
 
     def _free_space_hint(self) -> str:
-        answering = [(node, node.status) for node in self.all() if node.status is not None]
+        usable = [node for node in self.all() if str(node.address) not in self.draining] or self.all()
+        answering = [(node, node.status) for node in usable if node.status is not None]
         for node, status in answering:
             if status.lacks_inodes:
                 return f"no inodes are left on the disk of {node.address.local_part}: {INODES_HINT}"
         reserves = [status.reserve_bytes for _, status in answering]
         stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
-        hint = f"free what was removed (`collective trash empty`), make room on its disk{stays}, raise --storage"
+        names = " or ".join(node.address.local_part for node, status in answering if not status.is_read_only)
+        disk = f"the disk of {names}" if names and len(self._nodes) > 1 else "its disk"
+        hint = f"free what was removed (`collective trash empty`), make room on {disk}{stays}, raise --storage"
         if self.has_overflow():
             hint += ", or add a node; overflow is on and may make room within minutes (see `collective status`)"
         else:

@@ -207,7 +207,11 @@ class NodeDrain:
                 signed_ticket=signed,
                 chunk_ids=[id_ for id_, _ in chunks],
             )
-            await self.nodes.client.push(node, request)
+            try:
+                await self.nodes.client.push(node, request)
+            except Full as full:  # a node's own words do not name it
+                name = target.address.local_part
+                raise Full(f"at {name}, {full.message}", full.hint and f"at {name}: {full.hint}") from full
         except (Corrupt, NotFound, Misconfigured, Full, Unreachable) as error:
             if len(chunks) > 1:
                 await _one_by_one(chunks, lambda one: self._copy(node, one, wanted))
