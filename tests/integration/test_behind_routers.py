@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import select
 import subprocess
@@ -260,6 +261,19 @@ def test_a_film_between_two_homes_behind_routers(
         federation.homes["carol"].stop()
         read_film(bob, alice, tmp_path, "without-carol")
         copy_film(alice, bob, tmp_path)
+
+
+@pytest.mark.timeout(200)
+def test_ping_names_the_home_that_forwards_nothing(federation: Federation, network: Network) -> None:
+    _, bob = joined_by_carol(federation, network, "random")
+    carol = federation.homes["carol"]
+    carol.stop()
+    config = json.loads((carol.path / "config.json").read_text())
+    config.setdefault("network", {})["forward_rate"] = 0
+    (carol.path / "config.json").write_text(json.dumps(config))
+    carol.start()
+    refusal = 'carol.media.collective answers "this home forwards nothing"'
+    wait_for(lambda: refusal in bob.run("ping", "alice@media.collective").out, "ping to name carol", 60)
 
 
 @pytest.mark.timeout(200)

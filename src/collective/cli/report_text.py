@@ -8,7 +8,7 @@ from typing import Any
 
 from collective.cli.printing import fields_of
 from collective.cli.times import shown_minute
-from collective.core.errors import Refused
+from collective.core.errors import FORWARDS_NOTHING, Refused
 from collective.core.sizes import format_count, format_size, format_watched
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
@@ -185,8 +185,10 @@ def _path_document(path: control_pb2.MemberPath) -> dict[str, Any]:
 
 
 def path_lines(paths: Paths) -> Iterator[str]:
-    """A line for each path; a star marks the one in use. Paths through other homes are listed only while they work."""
-    paths = [path for path in paths if path["type"] in ADDRESSES or path["in_use"] or not path["reason"]]
+    """A line for each path; a star marks the one in use. Paths through other homes are listed only while they work,
+    or when none works and a home refuses to forward."""
+    refused = [path for path in paths if FORWARDS_NOTHING in path["reason"] and all(one["reason"] for one in paths)]
+    paths = [one for one in paths if one["type"] in ADDRESSES or one["in_use"] or not one["reason"] or one in refused]
     width = max((len(path["endpoint"]) for path in paths), default=0)
     for path in paths:
         latency = path["latency_seconds"]

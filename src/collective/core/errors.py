@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self
 
+FORWARDS_NOTHING = "this home forwards nothing"  # a refusal that other homes recognise by its text
 _QUOTED = re.compile(r"""(?<![\w\\])(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
 _MAY_BE_SECRET = re.compile(r"://|:[^:]*@")  # a URL, whose path may be a topic or key, or USER:PASSWORD@HOST
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import FORWARDS_NOTHING, CollectiveError
 from collective.core.full_seconds import sleep_about
 from collective.net.calls import PING, REACH
 from collective.net.methods import Caller
@@ -149,7 +149,9 @@ class PathReportService:
         async def connect() -> None:
             try:
                 await _open_and_close(self.dial, domain, place)
-            except CollectiveError:
+            except CollectiveError as error:
+                if FORWARDS_NOTHING in error.message:  # gRPC would see only a closed connection
+                    raise
                 await self.coordinators.call_at(domain, [grpc], PING, control_pb2.PingRequest(), MEASURE_SECONDS)
 
         reason = await _why_not(connect(), MEASURE_SECONDS)

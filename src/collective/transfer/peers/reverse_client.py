@@ -153,7 +153,10 @@ class ReverseClient:
 
         async def ask_one(helper: str) -> socket.socket:
             reverse = self._connection_to(helper)
-            reply = await FORWARD.ask(reverse.connection, request, HELPER_SECONDS)
+            try:
+                reply = await FORWARD.ask(reverse.connection, request, HELPER_SECONDS)
+            except Refused as error:
+                raise Refused(f'{helper} answers "{error.message}"') from error
             opened = await _connect(reverse.place, reply.token)
             self._forwarder = helper
             return opened

@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
+from collective.core.errors import FORWARDS_NOTHING, CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks, end_all
 from collective.net.calls import CALL_BACK, FORWARD, OPEN_TUNNEL, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
@@ -176,7 +176,7 @@ class ReverseServer:
     async def forward(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
         """Carry bytes between the caller and a member that waits here."""
         if not self.pace.bytes_per_second:
-            raise Refused("this home forwards nothing")
+            raise Refused(FORWARDS_NOTHING)
         connect = self._calling_back(request.member, CALL_BACK, lane_pb2.CallBackRequest(port=request.port))
         return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, self._relay))
 
