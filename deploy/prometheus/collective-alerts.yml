@@ -66,15 +66,12 @@ groups:
           remedy: "collective health check names the cause and the remedy; copies repair the chunks"
       - alert: CollectiveDiskFull
         # a node that is read-only or being emptied has no free bytes either, and is not full;
-        # one that fills up is no problem while another node of its home will still have room
+        # one that fills up is no problem while its home as a whole will still have room
         expr: >-
           label_replace(collective_problem{kind="disk-full"}, "node", "$1", "subject", "(.*)")
           or predict_linear(collective_node_free_bytes[1d], 4 * 86400) < 0
           and collective_node_free_bytes > 0.05 * collective_node_capacity_bytes
-          unless on (instance) (
-            predict_linear(collective_node_free_bytes[1d], 4 * 86400) > 0
-            and collective_node_free_bytes > 0.05 * collective_node_capacity_bytes
-          )
+          unless on (instance) sum by (instance) (predict_linear(collective_node_free_bytes[1d], 4 * 86400)) > 0
         for: 1h
         labels: {severity: warning}
         annotations:

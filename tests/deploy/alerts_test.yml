@@ -60,17 +60,17 @@ tests:
         exp_alerts:
           - exp_labels: {instance: alice, kind: disk-full, subject: n1, node: n1, severity: warning}
             exp_annotations: {summary: "n1 is full, or will be within four days", remedy: Add storage or remove files}
-  # A node fills up at each home; bob has another one with room.
+  # A node fills up at each home; bob has another one with room, alice a tiny one.
   - interval: 1m
     input_series:
       - {series: 'collective_node_free_bytes{instance="alice", node="n1"}', values: 900-1x90}
       - {series: 'collective_node_capacity_bytes{instance="alice", node="n1"}', values: 1000x90}
       - {series: 'collective_node_free_bytes{instance="alice", node="n2"}', values: 10x90}
-      - {series: 'collective_node_capacity_bytes{instance="alice", node="n2"}', values: 1000x90}
+      - {series: 'collective_node_capacity_bytes{instance="alice", node="n2"}', values: 10x90}
       - {series: 'collective_node_free_bytes{instance="bob", node="n1"}', values: 900-1x90}
       - {series: 'collective_node_capacity_bytes{instance="bob", node="n1"}', values: 1000x90}
-      - {series: 'collective_node_free_bytes{instance="bob", node="n2"}', values: 900x90}
-      - {series: 'collective_node_capacity_bytes{instance="bob", node="n2"}', values: 1000x90}
+      - {series: 'collective_node_free_bytes{instance="bob", node="n2"}', values: 9000x90}
+      - {series: 'collective_node_capacity_bytes{instance="bob", node="n2"}', values: 10000x90}
     alert_rule_test:
       - eval_time: 80m
         alertname: CollectiveDiskFull

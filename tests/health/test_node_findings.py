@@ -103,6 +103,7 @@ def test_a_full_home_names_the_causes_that_can_apply(
         ({}, False, "note"),
         ({}, True, "warning"),
         ({"free_bytes": 1}, False, "warning"),
+        ({"free_bytes": OFFERED // 40, "capacity_bytes": OFFERED // 40}, False, "warning"),
         ({"is_read_only": True}, False, "warning"),
         ({"lacks_inodes": True}, False, "warning"),
     ],
@@ -113,6 +114,6 @@ def test_a_full_node_is_no_problem_while_another_has_room(
     names = [f"node-0{number}@alice.media.collective" for number in (1, 2)]
     nodes = [NodeRecord(parse_address(name), OFFERED, {}, [], []) for name in names]
     nodes[0].status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED)
-    nodes[1].status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, **{"free_bytes": OFFERED, **other})
+    nodes[1].status = lane_pb2.NodeStatusReply(**{"capacity_bytes": OFFERED, "free_bytes": OFFERED, **other})
     found, *_ = node_findings(nodes, {names[1]: None} if is_draining else {}, "", ("", ""))
     assert (found.kind, found.subject, found.severity) == ("disk-full", names[0], severity)

@@ -65,7 +65,7 @@ def node_findings(
             hint if reason else f"collective logs --process node says why ({embedded_log}); it is tried again",
             "node-down",
         )
-    with_room = [node.address.local_part for node in nodes if str(node.address) not in draining and _has_room(node)]
+    with_room = _with_room([node for node in nodes if str(node.address) not in draining])
     for node in nodes:
         name = str(node.address)
         if node.status is None:
@@ -140,6 +140,14 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
 def _has_room(node: NodeRecord) -> bool:
     status = node.writable_status
     return status is not None and not status.lacks_inodes and status.free_bytes > status.capacity_bytes // FULL_SHARE
+
+
+def _with_room(nodes: Sequence[NodeRecord]) -> list[str]:
+    """The names of the nodes that have room; none if the home as a whole is nearly full."""
+    roomy = [node for node in nodes if _has_room(node)]
+    free_bytes = sum(node.status.free_bytes for node in roomy if node.status)
+    capacity_bytes = sum(node.status.capacity_bytes for node in nodes if node.status)
+    return [node.address.local_part for node in roomy] if free_bytes > capacity_bytes // FULL_SHARE else []
 
 
 def _full_node(
