@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Protocol
 
@@ -84,15 +84,17 @@ class ChangesReport:
 
     def _conflict(self, conflict: ConflictReport) -> dict[str, Any]:
         top = self.catalog.reader.store(conflict.store_id).path
+        kept, find = top + b"/" + conflict.kept, partial(self.catalog.reader.tree.find, owner=self.catalog.own_domain)
         try:
-            is_resolved = self.catalog.reader.tree.find(top + b"/" + conflict.kept, self.catalog.own_domain) is None
+            # a folder that is gone may only have been renamed
+            is_resolved = find(kept) is None and find(kept.rpartition(b"/")[0]) is not None
         except Refused:
             is_resolved = False
         return {
             "at_milliseconds": conflict.at_milliseconds,
             "datastore": path_text(top),
             "wanted": path_text(top + b"/" + conflict.wanted if conflict.wanted else top),
-            "kept": path_text(top + b"/" + conflict.kept),
+            "kept": path_text(kept),
             "writer": conflict.writer,
             "reason": conflict.reason,
             "resolved": is_resolved,
