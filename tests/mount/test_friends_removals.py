@@ -128,3 +128,23 @@ def test_a_file_that_the_owner_has_changed_stays_out_of_the_trash(tmp_path: Path
         assert await alices_contents(homes) == {"hers": b"new", **expected}
 
     play(tmp_path, story)
+
+
+def test_a_file_whose_edit_was_refused_can_be_trashed(tmp_path: Path) -> None:
+    async def story(homes: Homes) -> None:
+        put(homes.alice.catalog, b"/media/notes", b"old")
+        homes.federation.sync()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            homes.away_until["owner"] = math.inf
+            await append(mount, (top(mount), b"notes"), b"er" * 1000)
+            await mount.settled()
+            limits = control_pb2.DataStoreLimits(quota_bytes=1000)
+            request = control_pb2.CreateDataStoreRequest(path=b"/media", limits=limits)
+            datastores.configure_datastore(homes.alice.catalog.writer, request)
+            homes.away_until["owner"] = 0
+            await drained(homes, mount)
+            await move_to_trash(mount, b"notes")
+            await drained(homes, mount)
+        assert await alices_contents(homes) == {".Trash-0-bob/files/notes": b"old"}
+
+    play(tmp_path, story)

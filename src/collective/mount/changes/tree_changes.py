@@ -192,6 +192,7 @@ class TreeChanges:
             return None
         is_trashed = is_trash(new[0]) and not is_trash(old[0])
         old = self._places.existing(*old), old[1]
+        is_guarded = is_trashed and not await self._is_refused(self._find(*old))
         new = await self._places.for_new(*new, *old), new[1]
         parents = self._directory(old[0]), self._directory(new[0])
         store = self._view.writable_store(parents[0], of_names=True)
@@ -236,7 +237,7 @@ class TreeChanges:
                 self._keep_if_open(existing)
                 is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, existing.number)])
                 self._add_precondition(store, existing, operation, may_be_late=is_late)
-            elif is_trashed and not self._has_unsent_content(store, node):
+            elif is_guarded and not self._has_unsent_content(store, node):
                 self._add_precondition(store, node, operation)
             return operation, _is_of_directory(node, existing, flags)
 
@@ -394,6 +395,12 @@ class TreeChanges:
             operation.expectations.append(expectation_of(lost.number, self._view.content(lost).to_content()))
         elif is_foreign and is_last and (content := self._write_back.content_at_removal(file)) is not None:
             operation.expectations.append(expectation_of(lost.number, content))
+
+    async def _is_refused(self, node: Node | None) -> bool:
+        """Whether a file shows a change that its owner has refused. What expected its content would be refused too."""
+        if node is None or node.store_id is None:
+            return False
+        return await self._rules.refusal_of(self._view.store(node.store_id), node) is not None
 
     def _has_unsent_content(self, store: DataStore, node: Node) -> bool:
         """Whether this mount may still send a content ahead of a rename, which then cannot say what it expects."""
