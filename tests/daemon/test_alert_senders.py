@@ -384,6 +384,15 @@ async def test_a_slow_receiver_delays_no_other() -> None:
     assert await service.look([HOSTILE], 600)
 
 
+@pytest.mark.parametrize("secret", ["$hunter2", "~hunter2", "'hunter2"])
+def test_a_secret_that_is_no_path_is_not_repeated(tmp_path: Path, secret: str) -> None:
+    hook = {"type": "ntfy", "url": "https://ntfy.example.org/topic", "token_file": secret}
+    (tmp_path / "config.json").write_text(json.dumps({"alerts": {"webhooks": [hook]}}))
+    with pytest.raises(CollectiveError, match="token_file") as raised:
+        load_coordinator_config(tmp_path / "config.json", {})
+    assert "hunter2" not in str(raised.value)
+
+
 @pytest.mark.parametrize("secret", ["hunter2", "/hunter2", "/hunter2/Zm9v", "tk/hunter2"])
 def test_a_secret_in_place_of_its_file_is_not_repeated(secret: str) -> None:
     with pytest.raises(CollectiveError, match="No such file") as raised:

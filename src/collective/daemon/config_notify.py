@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from pydantic import Field, model_validator
 
 from collective.core.errors import CollectiveError, Refused
-from collective.daemon.config_values import FilePath, Place, Seconds, Section, Word, parsed_by
+from collective.daemon.config_values import FilePath, Place, Seconds, SecretFile, Section, Word, parsed_by
 from collective.net.endpoints import join_host_port, parse_host_port
 
 STARTTLS_PORT, TLS_PORT = 587, 465  # RFC 8314
@@ -53,7 +53,7 @@ class EmailConfig(Section):
         default="starttls", description="`tls`: encrypted from the first byte, as port 465 always is."
     )
     user: str = Field(default="", description="The name to log in with; without it, there is no login.")
-    password_file: FilePath = Field(default="", description="A file that holds the password alone.")
+    password_file: SecretFile = Field(default="", description="A file that holds the password alone.")
 
     @model_validator(mode="before")
     @classmethod
@@ -77,7 +77,7 @@ class WebhookConfig(Section):
         description="ntfy: `https://ntfy.sh/TOPIC`; gotify: `https://gotify.example.org`; apprise:"
         " `http://apprise:8000/notify/KEY`."
     )
-    token_file: FilePath = Field(default="", description="A file that holds the access token alone.")
+    token_file: SecretFile = Field(default="", description="A file that holds the access token alone.")
 
 
 class AlertsSection(Section):
@@ -100,7 +100,7 @@ class MediaServerConfig(Section):
         description='What listens there. `webhook`: anything; it gets `{"folders": […]}`.'
     )
     url: WebAddress = Field(description="Where, such as `http://127.0.0.1:8096` (Jellyfin) or port 32400 (Plex).")
-    token_file: FilePath = Field(
+    token_file: SecretFile = Field(
         default="", description="A file that holds alone the API key (Jellyfin), or the X-Plex-Token (Plex)."
     )
     mount: FilePath = Field(default="", description="The mount that the server reads; without it, all of this home.")

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from collective.core.address import member_domain, parse_address, validate_domain, validate_name
-from collective.core.errors import CollectiveError, Refused
+from collective.core.errors import CollectiveError, Misconfigured, Refused
 from collective.core.sizes import parse_duration, parse_size
 from collective.daemon.home_folder import expand_home
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
@@ -63,6 +63,14 @@ def http_place(text: str) -> str:
     return word if word in ("", "none") else join_host_port(*parse_host_port(text, DEFAULT_HTTP_PORT))
 
 
+def _secret_file(text: str) -> str:
+    """As `expand_home`. Its error does not repeat the text, which may be the secret itself. Raises: Misconfigured."""
+    try:
+        return expand_home(text)
+    except Misconfigured:
+        raise Misconfigured("it takes the path of a file that holds the secret, without quotation marks") from None
+
+
 # The text in each is what the manual calls the type.
 SizeBytes = Annotated[int, "size", parsed_by(parse_size, is_number=True), Field(ge=0)]
 Seconds = Annotated[float, "duration", parsed_by(parse_duration, is_number=True), Field(gt=0)]
@@ -71,6 +79,7 @@ Word = parsed_by(lambda text: text.strip().lower())
 Domain = Annotated[str, "domain", parsed_by(lambda text: validate_domain(text.strip()))]
 ComponentAddress = Annotated[str, "address", parsed_by(lambda text: str(parse_address(text.strip())))]
 FilePath = Annotated[str, "path", parsed_by(expand_home)]
+SecretFile = Annotated[str, "path", parsed_by(_secret_file)]
 Place = Annotated[str, "HOST:PORT", _place_with(DEFAULT_PORT)]
 CoordinatorDataAddress = Annotated[str, "HOST:PORT", _place_with(DEFAULT_PORT + 1)]
 NodeDataAddress = Annotated[str, "HOST:PORT", _place_with(DEFAULT_PORT + 2)]

@@ -91,13 +91,13 @@ def read_secret(path: str) -> str:
     try:
         raw = Path(path).read_bytes()
         return raw.decode(json.detect_encoding(raw)).strip()
-    except PermissionError as error:
-        hint = f"let the coordinator's or mount's user read it: sudo chown {os.geteuid()} {shlex.quote(path)}"
-        raise Misconfigured(f"{path} cannot be read: this user may not", hint) from error
     except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "it is not text"
         # the value may be the secret itself, and errors reach logs and the receivers of alerts
         is_path = os.path.lexists(path) or (path.startswith("/") and os.path.isdir(Path(*Path(path).parts[:2])))
+        if is_path and isinstance(error, PermissionError):
+            hint = f"let the coordinator's or mount's user read it: sudo chown {os.geteuid()} {shlex.quote(path)}"
+            raise Misconfigured(f"{path} cannot be read: this user may not", hint) from error
+        cause = error.strerror if isinstance(error, OSError) else "it is not text"
         shown = path if is_path else "the password_file or token_file"
         raise Misconfigured(f"{shown} cannot be read: {cause}", "name a file that holds it alone") from None
 
