@@ -64,8 +64,8 @@ def test_a_remedy_says_that_it_needs_the_home_that_was_named(
 
     monkeypatch.setenv("COLLECTIVE_HOME", str(tmp_path / "alice"))
     stderr_of("bob", "federation", "init", "--domain", "bob.lan", "--member", "bob")
-    assert "add --home" not in stderr_of("bob", "versions", "/media/none"), "there is no other home"
+    assert "needs --home" not in stderr_of("bob", "versions", "/media/none"), "there is no other home"
     stderr_of("alice", "federation", "init", "--domain", "alice.lan", "--member", "alice")
-    assert f"add --home {tmp_path / 'bob'} to such a command" in stderr_of("bob", "versions", "/media/none")
-    assert "add --home" not in stderr_of("alice", "versions", "/media/none")
-    assert "add --home" not in stderr_of("bob", "doctor"), "the start line has it"
+    assert f"needs --home {tmp_path / 'bob'};" in stderr_of("bob", "versions", "/media/none")
+    assert "needs --home" not in stderr_of("alice", "versions", "/media/none")
+    assert "needs --home" not in stderr_of("bob", "doctor"), "the start line has it"

@@ -65,11 +65,11 @@ def current_folder() -> HomeFolder:
 
 def note_other_home(remedies: Iterable[str]) -> None:
     """Warn if these have a command that, typed as it stands, acts on another home of this machine than `--home`."""
-    if any(re.search(r"\bcollective [a-z]", remedy) for remedy in remedies):
+    if any(re.search(r"(?<![\w.])collective [a-z]", remedy) for remedy in remedies):
         with contextlib.suppress(CollectiveError, OSError):
             home, usual = current_folder().path, HomeFolder(default_home())
             if usual.is_made and not usual.path.samefile(home):
-                note(f"add --home {shlex.quote(str(home))} to such a command, or it acts on {usual.path}")
+                note(f"a command for this home needs --home {shlex.quote(str(home))}; else it acts on {usual.path}")
 
 
 def current_home(config_file: Path | None = None) -> Home:

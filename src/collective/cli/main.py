@@ -124,7 +124,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _context_of(words: Sequence[str]) -> click.Context:
     """The context of a command that has ended, for `current_folder`."""
-    context = collective.make_context("collective", [*option_words(words)])
+    context = collective.make_context("collective", [*option_words(words)], resilient_parsing=True)
     context.obj, context.meta["foreign_home"] = context.params["home"], True  # that was said already
     return context
 
