@@ -95,7 +95,9 @@ def test_both_homes_say_what_a_removal_leaves(federation: Federation, tmp_path: 
     said = alice.ok("federation", "remove", "bob", "--now").out
     assert "/copied: its home has copies and the key" in said
     assert "/far: its home" not in said
-    assert "collective datastore adopt /bobs" in alice.run("put", tmp_path / "film", "/bobs/new").err
+    assert (
+        "collective datastore adopt /bobs@bob.media.collective" in alice.run("put", tmp_path / "film", "/bobs/new").err
+    )
     wait_for(lambda: "this home was removed" in bob.run("status").out, "bob's status to say so")
     assert "nothing changes at other homes" in bob.ok("datastore", "revoke", "/bobs", "alice@media.collective").err
     refused = bob.run("get", "/far/film", tmp_path / "got")

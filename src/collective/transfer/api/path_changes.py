@@ -85,6 +85,7 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{path_text(request.path)} is a DataStore, not a file")
         store = await self._sync_once(store)
+        _check_has_owner(store)
         self._check_may_write(store, rest)
         await self._flush(control_pb2.FlushMountsRequest(paths=[request.path], owner=owner or "", open_files=True))
         find = self.catalog.reader.tree.find
@@ -137,6 +138,9 @@ class PathChangeService:
         actor = str(actor_of(caller, self.own_address))
         store, rest = self._place(request)
         store = await self._sync_once(store)
+        # a removal may be of a refused file, which then does not go to the adopter
+        if request.WhichOneof("change") not in ("remove_path", "check_removal") and not request.restore_at.dry_run:
+            _check_has_owner(store)
         for path in self._changed_paths(request, store, rest):
             self._check_may_write(store, path)
         if self.catalog.reader.has_change(request.id):
@@ -406,10 +410,6 @@ class PathChangeService:
 
     def _check_may_write(self, store: DataStore, path: bytes) -> None:
         """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
-        if store.is_orphaned:
-            top = path_text(store.path_before)
-            hint = f"whoever may read it can take it over: collective datastore adopt {shlex.quote(top)}"
-            raise Refused(f"{top} cannot be changed: its owner {store.owner} was removed", hint)
         if not self.numbers.may_write(store, path):
             raise Refused(
                 f"{self.own_address.domain} may not write to {path_text(store.path)} of {store.owner}",
@@ -429,6 +429,16 @@ class PathChangeService:
         left = self.catalog.writer.earlier_by_member.quota_left(reader, store, used, member, more)
         if left is not None and size_bytes and left.refuses(max(0, more)):
             raise Full(left.message)
+
+
+def _check_has_owner(store: DataStore) -> None:
+    """Raises: Refused if its owner was removed."""
+    if store.is_orphaned:
+        address = f"{path_text(store.path_before)}@{store.owner}"
+        hint = f"whoever may read it can take it over: collective datastore adopt {shlex.quote(address)}"
+        if store.is_hidden:
+            hint = "it was adopted or purged: `collective datastore list` shows what there is"
+        raise Refused(f"{address} cannot be changed: its owner was removed", hint)
 
 
 def _reply(
