@@ -338,9 +338,9 @@ async def test_a_download_waits_briefly_for_a_holder_that_is_behind(
     assert (tmp_path / "got").read_bytes() == content * is_fetched
 
 
-@pytest.mark.parametrize(("is_lost", "returns"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize(("before", "returns"), [("served", True), ("served", False), ("cut", True), ("", True)])
 async def test_a_command_waits_once_for_a_holder_that_it_lost(
-    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_lost: bool, returns: bool
+    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, before: str, returns: bool
 ) -> None:
     content, give_ticket, asked = os.urandom(70_001), world.open, []
     stored = await world.put(await world.node("alice"), content)
@@ -359,8 +359,10 @@ async def test_a_command_waits_once_for_a_holder_that_it_lost(
 
     fetcher = world.fetcher()
     fetcher.is_patient, fetcher.on_long_wait = True, (told := set()).add
-    await fetch()
-    if is_lost:  # else the next file lies on a node that was never reached
+    if is_lost := bool(before):
+        await fetch()
+    if before == "cut":  # within its first read
+        fetcher.served.clear()
         for connection in fetcher.connections._to("alice.media.collective"):
             connection.abort(Unreachable("cut"))
     for name, seconds in ("ASK_AGAIN", 0), ("LONG_WAIT", 0), ("RETURN", 60 if returns else 0.1):

@@ -152,7 +152,7 @@ def _note_waiting() -> None:
 def _note_lost(domain: str) -> None:
     """At a terminal only, as `_note_waiting`."""
     if sys.stderr.isatty():
-        note(f"a connection to {domain} was lost; waiting up to two minutes for it")
+        note(f"{domain} or one of its nodes does not answer; waiting up to two minutes for it")
 
 
 def _check_all_done(result: PutResult) -> None:

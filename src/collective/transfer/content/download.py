@@ -58,6 +58,7 @@ LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: 
 HUNG_DISK_SECONDS = 600.0  # after a read has waited in vain for a busy disk, none waits for that member's for so long
 ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket, or was lost
 RETURN_SECONDS = 120.0  # for a router to restart, and dynamic DNS to follow
+GIVEN_UP_SECONDS = 1800.0  # then it is waited for again: one of its nodes may be gone, and another restart
 LONG_WAIT_SECONDS = 5.0  # then the user is told
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # no limit in effect: a near home has no line to fill
@@ -102,7 +103,7 @@ class Fetcher:
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.tracker.back_off, reason=SILENT))
         self.failed_at = BoundedMap[bytes, tuple[int, int, int]](MOST_FAILURES)  # version -> chunk, segment, bytes
-        self.given_up: set[str] = set()  # members that did not return in time: the other files do not wait again
+        self.given_up_until: dict[str, float] = {}  # by member that did not return in time, monotonic
         self.hung_until: dict[str, float] = {}  # by member, monotonic
         self._silent = BoundedMap[frozenset[str], float](MOST_FAILURES)  # holders -> monotonic time until
 
@@ -195,7 +196,6 @@ class VersionSource:
             raise Corrupt("the version's layout is not the one its name leads to")
         self._holders = VersionHolders(reference, fetcher.reader, fetcher.tracker)
         self._unreachable: set[str] = set()  # holders, when all failed last
-        self._served_by: set[str] = set()
         self._pages = VersionPages(reference, store_key, self._layout)
         self.layout = self._pages.shape
         self._cached: CachedVersion | None = None
@@ -260,12 +260,13 @@ class VersionSource:
         return now < fetcher.first_refused_at + fetcher.catch_up_seconds
 
     def _may_return(self, waited_seconds: float) -> bool:
-        """A command waits for a holder that it lost on the way, but for no home or node that was away all along."""
-        fetcher = self._fetcher
-        awaited = self._unreachable - fetcher.given_up
-        lost = [domain for domain in awaited if domain in self._served_by or fetcher.connections.has_lost(domain)]
+        """A command waits for a holder that it lost on the way, not for one that was away all along. It cannot tell
+        the nodes of a home apart: a coordinator that relays does not say which one failed."""
+        fetcher, now = self._fetcher, self._fetcher.clock.monotonic()
+        awaited = (domain for domain in self._unreachable if now >= fetcher.given_up_until.get(domain, now))
+        lost = [domain for domain in awaited if fetcher.served[domain] or fetcher.connections.has_lost(domain)]
         if not fetcher.is_patient or waited_seconds >= RETURN_SECONDS:
-            fetcher.given_up.update(lost)
+            fetcher.given_up_until |= dict.fromkeys(lost, now + GIVEN_UP_SECONDS)
             return False
         if lost and waited_seconds >= LONG_WAIT_SECONDS:
             fetcher.on_long_wait(min(lost))
@@ -600,7 +601,6 @@ class VersionSource:
                 await finish_in_thread(partial(chunk.decrypt, hashes, first, encrypted, out))
             self._count(domain, len(out))
             self._tracker.absences.answered(domain)
-            self._served_by.add(domain)
             if self._cached is not None and domain != self._fetcher.own_domain:
                 is_kept = True
                 self._cached.keep(chunk, first, encrypted, give_back)

@@ -67,7 +67,6 @@ class ConnectionPool:
         self._dial_locks: dict[Key, asyncio.Lock] = {}
         # (node, place) -> until, why
         self._failed = BoundedMap[tuple[str, str], tuple[float, CollectiveError]](FAILURES_KEPT)
-        self._broken: set[str] = set()  # members to which a connection was replaced because it had failed
         self._failing_back = TasksByKey[str, None]()  # by node: dials a better path
         self._opening = TasksByKey[Key, DataConnection | CollectiveError]()  # in the background
         self._tasks = Tasks()  # that overtake or close data connections
@@ -163,9 +162,8 @@ class ConnectionPool:
         return any(connection.is_transferring for connection in self._to(peer))
 
     def has_lost(self, domain: str) -> bool:
-        """Whether a connection to one of a member's components has ever failed after it was open."""
-        pooled = (one for (address, _), one in self._current.items() if address.partition("@")[2] == domain)
-        return domain in self._broken or not all(one.is_usable for one in pooled)
+        """Whether a connection to one of a member's components was open, and is closed or silent now."""
+        return any(connection.is_closed or connection.is_silent for connection in self._to(domain))
 
     def _to(self, peer: str) -> list[DataConnection]:
         every = (*self._current.items(), *self._spares.items())
@@ -354,8 +352,6 @@ class ConnectionPool:
     def _replace(self, key: Key, pooled: _Pooled) -> None:
         if (old := self._current.get(key)) is not None and not old.connection.is_closed:
             self._retire(old)
-        if old is not None and not old.is_usable:
-            self._broken.add(key[0].partition("@")[2])
         self._current[key] = pooled
 
     def _retire(self, pooled: _Pooled, *, at_once: bool = False) -> None:
