@@ -110,6 +110,10 @@ def test_a_home_in_the_same_house_joins_without_hairpin_nat(federation: Federati
     alice.start()
     join(bob, alice, public_address)
     assert "bob" in alice.ok("federation", "members").out
+    code = alice.ok("federation", "invite", "create", "--json").json["code"]
+    alice.ok("federation", "invite", "revoke", code)
+    late = federation.home("carol", prefix=bob.prefix).run("federation", "join", "--invite", f"{code}@{public_address}")
+    assert "withdrawn" in late.err
 
 
 @pytest.mark.timeout(200)

@@ -14,7 +14,7 @@ from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED
 from collective.cli.invites import grant_words
 from collective.cli.printing import ask, confirmed, note, say
 from collective.core.address import member_identity, named_member, validate_label
-from collective.core.errors import CollectiveError, Misconfigured, Refused, Unreachable
+from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
 from collective.daemon.joining import (
@@ -114,8 +114,9 @@ def find_code(keys: InviteKeys, places: Sequence[str], purpose: str, *, asks: bo
 
 
 def _look_up_nearby(keys: InviteKeys) -> KnownCode | None:
-    """Ask the homes on the own network: many routers forward no port for a caller inside (no hairpin NAT)."""
-    with contextlib.suppress(CollectiveError):
+    """Ask the homes on the own network: many routers forward no port for a caller inside (no hairpin NAT).
+    Raises: Refused, from a home that knows the code."""
+    with contextlib.suppress(Corrupt, NotFound, Unreachable):
         return run(look_up(keys, _search("", asks=False), SystemClock()))
     return None
 
