@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -83,7 +84,7 @@ async def test_a_node_that_knows_no_address_of_its_coordinator_names_the_option(
 
 
 def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    addresses, published = ["192.0.2.5"], []
+    addresses, published, found = ["192.0.2.5"], [], []
 
     async def register(self: object, connection: object, known: object, request: Any) -> None:
         published.append(request.endpoints[0].lane)
@@ -93,7 +94,8 @@ def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.Mon
     monkeypatch.setattr(node_registration, "own_address_towards", lambda *_: addresses[0])
 
     async def move() -> None:
-        keep, request = registration(ManualClock(), Events()).keep, control_pb2.RegisterNodeRequest()
+        keep = replace(registration(ManualClock(), Events()), on_found=found.append).keep
+        request = control_pb2.RegisterNodeRequest()
         task = asyncio.create_task(keep(request, fixed_places("192.0.2.1:8001"), "0.0.0.0", 8003))
         await asyncio.sleep(10)
         addresses[0] = "192.0.2.6"
@@ -103,3 +105,4 @@ def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.Mon
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(move())
     assert published == ["192.0.2.5:8003", "192.0.2.6:8003"]
+    assert found == ["192.0.2.1:8001"] * 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import socket
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.daemon.certificates import renew_if_ended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
@@ -69,7 +70,9 @@ class CoordinatorSearch:
         home = Home(self.home.path)
         with contextlib.suppress(CollectiveError, OSError):  # it is searched for again
             saved = self._saved()
-            if not home.is_made and all(end.grpc != place for end in saved):  # else a coordinator writes the file
+            # a coordinator writes the file itself, and one that root makes may shut the folder's user out
+            may_write = not home.is_made and home.path.stat().st_uid == os.geteuid()
+            if may_write and all(end.grpc != place for end in saved):
                 home.save_peers({self.domain: [feed_pb2.Endpoint(grpc=place), *(end for end in saved if end.lane)]})
 
     def _saved(self) -> list[feed_pb2.Endpoint]:
@@ -87,12 +90,29 @@ class CoordinatorSearch:
         return await self._search(places)
 
     async def choose(self, places: Sequence[str], channels: Channels, coordinator: FederatedAddress) -> str:
-        """The one of `places_for_one_try` that connects. If other machines accept connections there, it searches."""
-        place = await channels.first_place(coordinator, places, GREETING_SECONDS)
-        if not self._has_searched and not await channels.connects(coordinator, place, GREETING_SECONDS):
-            place = await channels.first_place(coordinator, await self._search(places), GREETING_SECONDS)
-        self.found(place)
-        return place
+        """The one of `places_for_one_try` that connects. If other machines accept connections there, it searches.
+        Without success: a place where a call tells why. Raises: Unreachable (no answer in time)."""
+
+        async def connect(among: Sequence[str]) -> tuple[str, bool]:
+            place = await channels.first_place(coordinator, among, GREETING_SECONDS)
+            if is_connected := await channels.connects(coordinator, place, GREETING_SECONDS):
+                self.found(place)
+            return place, is_connected
+
+        async def elsewhere() -> str:
+            if not self._has_searched:
+                with contextlib.suppress(Unreachable):
+                    place, is_connected = await connect([one for one in await self._search([]) if one not in places])
+                    return place if is_connected else ""
+            return ""
+
+        try:
+            place, is_connected = await connect(places)
+        except Unreachable:
+            if found := await elsewhere():
+                return found
+            raise
+        return place if is_connected else await elsewhere() or place
 
     async def _search(self, last_places: Sequence[str]) -> Sequence[str]:
         self._has_searched = True

@@ -30,6 +30,8 @@ REASONS = {
     "Network is unreachable": "there is no way to that network",
     "resolving": UNKNOWN_NAME,
     "DNS resolution": UNKNOWN_NAME,
+    "WRONG_VERSION_NUMBER": "another program answers there, without TLS",
+    "Handshake read failed": "the TLS handshake got no answer",
 }
 """Why a connection failed, in plain words, by a part of gRPC's message."""
 OPTIONS = (

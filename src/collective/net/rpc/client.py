@@ -111,11 +111,12 @@ class Channels:
             return places[0]
 
     async def connects(self, peer: FederatedAddress, place: str, timeout_seconds: float) -> bool:
-        """Whether the peer is connected at this place, or connects in time; not if another machine answers there."""
+        """Whether the peer is connected at this place, or connects; if not, a call there says why. Raises:
+        Unreachable after the timeout."""
         with contextlib.suppress(TimeoutError), self._using(peer, place) as channel:
             async with asyncio.timeout(timeout_seconds):
                 return await settled(channel)
-        return False
+        raise no_answer(peer, [place])
 
     async def close(self) -> None:
         """Close all channels; calls under way fail with Unreachable."""
