@@ -187,7 +187,7 @@ def test_printed_paths_keep_the_owner_that_was_named(alice: Home, folder: str) -
         assert (lines[0], address in lines[-1]) == (f"would remove {file}", True)
     assert f"collective versions {file}" in alice.run("restore", file).err
     assert f"collective versions {file}" in alice.run("trash", "restore", file).err
-    assert f"collective trash restore {folder}/g{BOBS}" in alice.run("versions", f"{folder}/g{BOBS}").err
+    assert f"collective trash restore {folder}{BOBS}" in alice.run("versions", folder + BOBS).err
     alice.ok("rm", file)
     assert wait_for(lambda: file in alice.ok("trash", "list", folder + BOBS).out, "the entry")
     alice.ok("trash", "restore", file)

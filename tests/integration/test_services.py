@@ -120,8 +120,8 @@ def test_status_names_secrets_of_alerts_that_cannot_be_read(federation: Federati
     configure_alerts(alice, email=email, webhooks=[{**hook, "token_file": str(token)}, hook])
     alice.start()
     assert [finding["message"] for finding in alice.status()["findings"]] == [
-        f"alerts cannot be sent (e-mail to alice@example.org): {password} cannot be read",
-        f"alerts cannot be sent (json at http://{server}): {token} cannot be read",
+        f"alerts cannot be sent (e-mail to alice@example.org): {password} cannot be read: No such file or directory",
+        f"alerts cannot be sent (json at http://{server}): {token} cannot be read: No such file or directory",
     ]
     token.write_text("a token")
     password.write_text("a password")
