@@ -31,7 +31,7 @@ from collective.transfer.content.upload import (
 from collective.wire import control_pb2
 
 ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds to their sum
-LOCATE_SECONDS = 3.0  # longer while the coordinator itself waits for a silent node
+LOCATE_SECONDS = 3.0  # the coordinator may be waiting for the silent node too; it is asked again
 
 
 @dataclass(frozen=True)

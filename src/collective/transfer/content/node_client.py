@@ -297,9 +297,8 @@ class _Node:
     async def _relocate(self) -> None:
         if self._locate is not None:
             with contextlib.suppress(CollectiveError):
-                self._node = next(
-                    (one for one in await self._locate() if one.address == self._node.address), self._node
-                )
+                by_address = {node.address: node for node in await self._locate()}
+                self._node = by_address.get(self._node.address, self._node)
 
     async def _open(self) -> tuple[DataConnection, int]:
         async with self._gate:
