@@ -34,6 +34,8 @@ def test_only_what_is_not_stored_yet_needs_room(alice: Home, tmp_path: Path) -> 
         file.write(b"changed")
     assert alice.ok("put", film, "/media/film", "--json").json["sent_bytes"] == 8 * MIB
     film.write_bytes(os.urandom(70 * MIB))
+    # by an older status of the node the upload would begin, and the node would refuse it in its own words
+    wait_for(lambda: alice.status()["nodes"][0]["free_bytes"] < 70 * MIB, "the coordinator to know the free space")
     refused = alice.run("put", film, "/media/other")
     assert refused.code != 0
     assert "the storage of this home is full" in refused.err
