@@ -64,8 +64,8 @@ class CoordinatorSearch:
         return places
 
     def found(self, place: str) -> None:
-        """The coordinator has answered there. A new place replaces the last one that was found; those of the enrolment,
-        which name a data port, stay."""
+        """Save the place where the coordinator has answered. It replaces the last one that was found; those of the
+        enrolment, which name a data port, stay."""
         self._pause = None
         home = Home(self.home.path)
         with contextlib.suppress(CollectiveError, OSError):  # it is searched for again

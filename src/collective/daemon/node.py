@@ -190,7 +190,7 @@ async def _scrub(scrubber: Scrubber, note: Path, clock: Clock, observer: Observe
 
 
 def _coordinator_places(home: HomeFolder, domain: str, named: str | None) -> tuple[Places, Callable[[str], None]]:
-    """Where to look for the coordinator, and whom to tell where it answered."""
+    """The `places` and `on_found` of a `Registration`. An address that the user has `named` is not saved."""
     if named:
         return fixed_places(named), lambda place: None
     from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it

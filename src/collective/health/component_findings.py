@@ -155,13 +155,10 @@ def _full_node(
 ) -> Finding:
     """A node that takes nothing more, or soon will not. `with_room`: the nodes that take new data in its place."""
     if status.lacks_inodes:
-        message, mend = (
-            f"{name} takes no new files: no inodes are left on its disk, whatever space is free",
-            INODES_HINT,
-        )
+        message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
+        mend = INODES_HINT
     else:
-        message = f"{name} is nearly full"
-        mend = remedy
+        message, mend = f"{name} is nearly full", remedy
         if offered_bytes > status.capacity_bytes and status.last_disk_hint and not status.last_disk_error:
             mend += f"; {status.last_disk_hint}"
         elif offered_bytes > status.capacity_bytes:

@@ -315,7 +315,7 @@ class StatusService:
     def _sending_findings(
         self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], with_silent_nodes: Set[str]
     ) -> Iterable[Finding]:
-        """About copies that leave this home, whoever owns them. A silent node or home, or a full one, says enough."""
+        """Failing copies that this home sends, of any DataStore; none where another finding names the cause."""
         if (failing := self.copies.failing()) and all(node.status is not None for node in nodes):
             silent = {domain for domain, state in peers.items() if not state.connected}
             explained = silent.union(with_silent_nodes, full_members(self.catalog.reader), self.copies.refusing())

@@ -435,7 +435,7 @@ def _check_has_owner(store: DataStore) -> None:
     """Raises: Refused if its owner was removed."""
     if store.is_orphaned:
         address = f"{path_text(store.path_before)}@{store.owner}"
-        hint = f"whoever may read it can take it over: collective datastore adopt {shlex.quote(address)}"
+        hint = f"a member who may read it can adopt it: collective datastore adopt {shlex.quote(address)}"
         if store.is_hidden:
             hint = "it was adopted or purged: `collective datastore list` shows what there is"
         raise Refused(f"{address} cannot be changed: its owner was removed", hint)
