@@ -10,7 +10,7 @@ from support.homes import Federation, Home, wait_for
 from support.networks import Network, require_namespaces
 
 from collective.cli.doctor import _other_ports, _router
-from collective.daemon.router_ports import BEHIND_ANOTHER
+from collective.net.port_mapping.public import BEHIND_ANOTHER
 from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.timeout(300)

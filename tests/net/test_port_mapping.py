@@ -36,7 +36,7 @@ from collective.net.port_mapping.packets import (
     pcp_opened,
     pcp_request,
 )
-from collective.net.port_mapping.public import is_public, public_addresses
+from collective.net.port_mapping.public import BEHIND_ANOTHER, is_public, public_addresses
 from collective.net.port_mapping.upnp import description_of
 
 NONCE = bytes(range(12))
@@ -188,12 +188,13 @@ async def ask_router(answers: Callable[[bytes], list[bytes]], monkeypatch: pytes
         router.close()
 
 
-async def test_a_router_of_the_older_protocol_opens_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It answers PCP with its own version, and to the second question."""
+@pytest.mark.parametrize("to_pcp", [[bytes([0, 0x81, 0, 1]) + bytes(4)], []])
+async def test_a_router_of_the_older_protocol_opens_a_port(monkeypatch: pytest.MonkeyPatch, to_pcp) -> None:
+    """It answers PCP with its own version or not at all, and to the second question."""
 
     def answers(asked: bytes) -> list[bytes]:
         if asked[0] == 2:
-            return [bytes([0, 0x81, 0, 1]) + bytes(4)]
+            return to_pcp
         if asked[1] == 0:
             return [bytes([0, 128, 0, 0]) + bytes(4) + bytes([203, 0, 113, 7])]
         return [bytes([0, 130, 0, 0]) + struct.pack(">IHHI", 1, 8001, 18001, 900)]
@@ -244,6 +245,7 @@ class UpnpRouter:
     """`refuses`: errors of AddPortMapping by external port, and by "lease" for mappings that end."""
 
     refuses: dict[int | str, int] = field(default_factory=dict)
+    address: str = OUTSIDE
     opened: dict[int, tuple[str, int, int]] = field(default_factory=dict)
 
     def answer(self, path: str, action: str, said: dict[str, str]) -> tuple[int, dict[str, object]]:
@@ -251,7 +253,7 @@ class UpnpRouter:
             return 0, {"NewConnectionStatus": "Connected" if path == "/ip" else "Disconnected"}
         assert path == "/ip", "only the connection that is in use"
         if action == "GetExternalIPAddress":
-            return 0, {"NewExternalIPAddress": OUTSIDE}
+            return 0, {"NewExternalIPAddress": self.address}
         port = int(said["NewExternalPort"])
         if action == "AddPortMapping":
             lease = int(said["NewLeaseDuration"])
@@ -312,13 +314,13 @@ def test_a_router_that_knows_no_end_opens_a_port_for_good(upnp_router: UpnpRoute
 
 
 def test_no_port_stays_open_for_good_when_the_next_is_refused(upnp_router: UpnpRouter) -> None:
-    upnp_router.refuses |= {"lease": 725, 8002: 606}
+    upnp_router.refuses |= {"lease": 725, 8002: 501}
     request = {"gateway": "127.0.0.1", "own": "127.0.0.1", "lifetime_seconds": 900}
-    assert "606" in upnp.reply(request | {"ports": [[8001, 8001], [8002, 8002]]})["error"]
+    assert "501" in upnp.reply(request | {"ports": [[8001, 8001], [8002, 8002]]})["error"]
     assert upnp_router.opened == {}
 
 
-@pytest.mark.parametrize("code", [718, 729])
+@pytest.mark.parametrize("code", [718, 729, 606])
 def test_a_port_that_the_router_needs_is_left_to_it(upnp_router: UpnpRouter, code: int) -> None:
     """Another one is opened."""
     upnp_router.refuses[8001] = code
@@ -334,8 +336,8 @@ def test_a_port_of_another_machine_stays_with_it(upnp_router: UpnpRouter) -> Non
     assert ask_upnp()["opened"][0][1] != 8001
     assert ask_upnp(0) == {"opened": []}
     assert upnp_router.opened[8001] == others
-    upnp_router.refuses[9001] = 606
-    assert "606" in ask_upnp(external=9001)["error"]
+    upnp_router.refuses[9001] = 501
+    assert "501" in ask_upnp(external=9001)["error"]
 
 
 @pytest.fixture
@@ -414,15 +416,81 @@ async def test_a_router_that_was_off_is_asked_again_soon(monkeypatch: pytest.Mon
     assert pauses[9:16] == [120, 15, 30, 60, 120, 120, 120]
 
 
+async def run_here(module: str, words: list[str], request: bytes, seconds: float) -> bytes:
+    return json.dumps(await asyncio.to_thread(upnp.reply, json.loads(request))).encode()
+
+
+@pytest.fixture
+def started(upnp_router, tmp_path, monkeypatch):
+    """Starts the port mapping of one home at `upnp_router`, and returns it after its first round."""
+    monkeypatch.setattr(router_ports, "open_ports", AsyncMock(side_effect=Unreachable("no PCP")))
+    monkeypatch.setattr(router_ports, "output_of", run_here)
+    monkeypatch.setattr(router_ports, "is_set_within", AsyncMock(side_effect=EOFError))
+
+    async def start():
+        here = [Gateway("127.0.0.1", "127.0.0.1")]
+        ports = router_ports.RouterPorts(NONCE, SILENT, lambda: None, Home(tmp_path), [8001, 8002, 8003], lambda: here)
+        ports._withdraw = AsyncMock()
+        with pytest.raises(EOFError):
+            await ports.run()
+        return ports
+
+    return start
+
+
+async def test_a_substitute_port_is_kept_across_restarts(upnp_router, started) -> None:
+    upnp_router.opened[8001] = ("192.168.1.99", 8001, 0)
+    (first,) = (await started()).endpoints()
+    assert first.grpc != f"{OUTSIDE}:8001"
+    upnp_router.opened.clear()
+    assert (await started()).endpoints() == [first]
+
+
+@pytest.mark.parametrize("members", [[], ["bob"]])
+async def test_a_lost_port_is_asked_for_until_a_member_hears_of_the_new_one(upnp_router, started, members) -> None:
+    known = (await started()).endpoints()
+    upnp_router.opened[8001] = ("192.168.1.99", 8001, 900)  # this machine's earlier address
+    ports = await started()
+    substitute = ports.endpoints()
+    await ports._renew()
+    assert ports.endpoints() == substitute != known
+    ports.connected = lambda: members
+    del upnp_router.opened[8001]
+    await ports._renew()
+    assert ports.endpoints() == (await started()).endpoints() == (substitute if members else known)
+    assert len(upnp_router.opened) == 3
+
+
+async def test_the_port_of_the_node_is_optional(upnp_router, started, monkeypatch) -> None:
+    upnp_router.refuses[8003] = 501
+    assert (await started()).endpoints()[0].grpc == f"{OUTSIDE}:8001"
+    opened = [OpenedPort(port, port, OUTSIDE, 900) for port in (8001, 8002)]
+    monkeypatch.setattr(ask, "open_port", AsyncMock(side_effect=[*opened, Refused("no"), opened[0], Refused("no")]))
+    asked = Gateway("127.0.0.1", "127.0.0.1"), {8001: 8001, 8002: 8002, 8003: 8003}, 900, NONCE
+    assert await ask.open_ports(*asked) == opened
+    with pytest.raises(Refused):
+        await ask.open_ports(*asked)
+
+
+@pytest.mark.parametrize(("granted", "pause"), [(900, 120), (60, 30), (1, 5), (0, 120)])
+async def test_a_short_lease_is_renewed_at_its_half(started, monkeypatch, granted, pause) -> None:
+    opened = [OpenedPort(port, port, OUTSIDE, granted) for port in (8001, 8002)]
+    monkeypatch.setattr(router_ports, "open_ports", AsyncMock(return_value=opened))
+    await started()
+    assert router_ports.is_set_within.call_args.args[1] == pause
+
+
+@pytest.mark.parametrize(("address", "is_behind"), [("", True), ("100.64.3.9", True), (OUTSIDE, False)])
+async def test_a_refusing_router_without_a_public_address_is_named(upnp_router, started, address, is_behind) -> None:
+    upnp_router.refuses[8001], upnp_router.address = 501, address
+    assert (BEHIND_ANOTHER in (await started()).problem) == is_behind
+
+
 async def test_a_port_opened_for_good_is_used_again_after_the_router_was_silent(
     upnp_router: UpnpRouter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else each silence would leave one open that nothing closes."""
-
-    async def run_here(module: str, words: list[str], request: bytes, seconds: float) -> bytes:
-        return json.dumps(await asyncio.to_thread(upnp.reply, json.loads(request))).encode()
-
-    monkeypatch.setattr(router_ports, "open_port", AsyncMock(side_effect=Unreachable("no PCP")))
+    monkeypatch.setattr(router_ports, "open_ports", AsyncMock(side_effect=Unreachable("no PCP")))
     upnp_router.refuses |= {"lease": 725, 8001: 718}
     here = Gateway("127.0.0.1", "127.0.0.1")
     ports = router_ports.RouterPorts(NONCE, SILENT, lambda: None, Home(tmp_path), [8001, 8002], lambda: [here])

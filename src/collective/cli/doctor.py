@@ -16,11 +16,11 @@ from collective.core.sizes import format_span
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
-from collective.daemon.router_ports import BEHIND_ANOTHER
 from collective.daemon.runtime import SystemClock
 from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
 from collective.net.host_names import UNKNOWN_NAME
+from collective.net.port_mapping.public import BEHIND_ANOTHER
 from collective.net.tls import NO_DNS_ANSWER, STALL_HINT, STALLS
 from collective.wire import control_pb2, feed_pb2
 
@@ -111,13 +111,19 @@ def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:
 def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
     if reach.router_asked and BEHIND_ANOTHER in reach.router_problem:
         mend = (
-            "forward port 8001 in the outer router to this one, and name the public address in `network.endpoints`;"
-            " if the outer one is your provider's (CGNAT), another home has to be reachable"
+            "forward port 8001 in the outer router to this one (and here, if this one refuses), and name the public"
+            " address in `network.endpoints`; if the outer one is your provider's (CGNAT), another home has to be"
+            " reachable"
         )
         is_reached = any(not place.calls_reason for answer in reach.answers for place in answer.places)
         yield Check("router", "ok" if is_reached else "warning", reach.router_problem, "" if is_reached else mend)
     elif reach.router_asked and reach.router_problem:
-        mend = "switch on UPnP or NAT-PMP in the router's settings, or forward port 8001 there"
+        if "the router refuses" in reach.router_problem:
+            mend = "let this machine open ports in the router's settings, or forward port 8001 there"
+            mend += "; if its own address is not public (CGNAT), another home has to be reachable"
+        else:
+            mend = "switch on UPnP or NAT-PMP in the router's settings, or forward port 8001 there"
+            mend += "; for UPnP a firewall on this machine must accept UDP from the router"
         yield Check("router", "warning", f"it opens no ports: {reach.router_problem}", mend)
     elif reach.router_asked:
         yield Check("router", "ok", f"it opens the ports that other homes need{_own_addresses(reach)}")

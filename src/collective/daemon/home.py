@@ -292,7 +292,7 @@ class Home(HomeFolder):
         except (ValueError, ParseError):  # a broken one is written anew when it next starts
             return []
 
-    # ------------------------------------------------------------ router-ports.json
+    # ------------------------------------------------------------ router-ports.json, external-ports.json
 
     def lasting_ports(self) -> dict[Gateway, dict[int, int]]:
         """Ports that a router keeps open until they are withdrawn, internal -> external. A broken file names none."""
@@ -310,6 +310,22 @@ class Home(HomeFolder):
         rows = [{"router": at.address, "own": at.own_address, "ports": opened} for at, opened in ports.items()]
         with contextlib.suppress(OSError):
             replace_file(self.path / "router-ports.json", json.dumps(rows).encode() + b"\n")
+
+    def external_ports(self) -> dict[str, dict[int, int]]:
+        """By router, the ports that other members know, internal -> external. A broken file names none."""
+        try:
+            routers = json.loads((self.path / "external-ports.json").read_text())
+            return {
+                router: {int(inner): outer for inner, outer in ports.items() if outer in range(1, 1 << 16)}
+                for router, ports in routers.items()
+            }
+        except (OSError, ValueError, AttributeError):
+            return {}
+
+    def save_external_ports(self, ports: Mapping[str, Mapping[int, int]]) -> None:
+        """Replace them. If the disk is full, the next start asks for those that were saved last."""
+        with contextlib.suppress(OSError):
+            replace_file(self.path / "external-ports.json", json.dumps(ports).encode() + b"\n")
 
     # ------------------------------------------------------------ health.json
 

@@ -6,6 +6,9 @@
 PCP or NAT-PMP first, UPnP where the router speaks neither. After a restart of the router the ports are open again
 within two minutes. When the home disappears, the router closes them after a quarter of an hour. Some routers open ports
 only for good: the home notes those (`Home.lasting_ports`), and closes at its next start what an earlier run left open.
+
+Members that cannot be dialled know this home by its external ports alone. So the home notes these too
+(`Home.external_ports`) and asks for them again. It settles for others once a member is connected to hear of them.
 """
 
 from __future__ import annotations
@@ -23,20 +26,20 @@ from collective.core.tasks import is_set_within
 from collective.daemon.home import Home
 from collective.daemon.runtime import output_of
 from collective.net.endpoints import join_host_port
-from collective.net.port_mapping.ask import open_port
+from collective.net.port_mapping.ask import open_ports
 from collective.net.port_mapping.gateways import Gateway, default_gateways
-from collective.net.port_mapping.packets import OpenedPort, UnsupportedVersion
-from collective.net.port_mapping.public import is_public, public_addresses
+from collective.net.port_mapping.packets import NEEDED_PORTS, OpenedPort, UnsupportedVersion
+from collective.net.port_mapping.public import BEHIND_ANOTHER, is_public, public_addresses
 from collective.wire import feed_pb2
 
 LIFETIME_SECONDS = 900
-RENEW_SECONDS = 120.0
+RENEW_SECONDS = 120.0  # or half of a shorter lifetime that the router grants
+MIN_RENEW_SECONDS = 5.0
 FIRST_PAUSE_SECONDS = 15.0  # after a power cut the router may start later than this machine
 LAST_PAUSE_SECONDS = 1800.0  # between questions to a router that has never opened a port
 UPNP_SECONDS = 20.0  # for its search, and some ten questions to a slow router
 WITHDRAW_SECONDS = 5.0  # a coordinator that stops waits no longer
 MAX_UPNP_ANSWER_BYTES = 16 << 10
-BEHIND_ANOTHER = "it stands behind another router"
 
 
 @dataclass
@@ -59,6 +62,7 @@ class RouterPorts:
     _opened: dict[Gateway, list[OpenedPort]] = field(default_factory=dict)
     _by_upnp: set[Gateway] = field(default_factory=set)
     _permanent: dict[Gateway, dict[int, int]] = field(default_factory=dict)
+    _published: dict[str, dict[int, int]] = field(default_factory=dict)  # by router: the ports that members know
     _seen: dict[str, str] = field(default_factory=dict)
     _reported: list[feed_pb2.Endpoint] = field(default_factory=list)
     _renew_now: asyncio.Event = field(default_factory=asyncio.Event)
@@ -67,7 +71,7 @@ class RouterPorts:
         """Where other homes reach the ports that are open."""
         found = []
         for gateway, opened in self._opened.items():
-            calls, data = opened[:2]
+            calls, data = opened[:NEEDED_PORTS]
             hosts = (
                 [gateway.own_address]  # nothing is translated, the firewall lets them through
                 if ":" in gateway.own_address
@@ -98,6 +102,7 @@ class RouterPorts:
         await self._close_permanent()
         if not self.ports:
             return
+        self._published = self.notes.external_ports()
         pauses = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         try:
             while True:
@@ -105,11 +110,15 @@ class RouterPorts:
                 await self._renew()
                 if self._opened:
                     pauses = Backoff(FIRST_PAUSE_SECONDS, RENEW_SECONDS)
-                await is_set_within(self._renew_now, RENEW_SECONDS if self._opened else pauses.next())
+                await is_set_within(self._renew_now, self._renewal_seconds() if self._opened else pauses.next())
         finally:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WITHDRAW_SECONDS):
                     await asyncio.gather(*map(self._withdraw, list(self._opened)))
+
+    def _renewal_seconds(self) -> float:
+        halves = [port.lifetime_seconds / 2 for opened in self._opened.values() for port in opened]
+        return max(MIN_RENEW_SECONDS, min([RENEW_SECONDS, *filter(None, halves)]))
 
     async def _renew(self) -> None:
         gateways = self.gateways()
@@ -120,8 +129,7 @@ class RouterPorts:
             if ":" in gateway.own_address and not is_public(gateway.own_address):
                 continue
             try:
-                self._opened[gateway] = opened = await self._ask(gateway, LIFETIME_SECONDS)
-                self._remember(gateway, opened)
+                await self._open(gateway)
             except CollectiveError as error:
                 self._opened.pop(gateway, None)
                 self._by_upnp.discard(gateway)
@@ -135,6 +143,22 @@ class RouterPorts:
         self.problem = problem
         self._report_endpoints()
 
+    async def _open(self, gateway: Gateway) -> None:
+        """Open or renew the ports that members know, else substitutes. Raises: as `_ask`."""
+        published = self._published.get(gateway.address, {})
+        current = self._permanent.get(gateway, {}) | _external(self._opened.get(gateway, ()))
+        if any(self.connected()):
+            published = published | current
+        elif substitutes := {port: outer for port, outer in current.items() if published.get(port) != outer}:
+            await self._ask(gateway, substitutes, 0)  # else a router answers with the mapping that it has
+        wanted = {port: published.get(port, port) for port in self.ports}
+        self._opened[gateway] = opened = await self._ask(gateway, wanted, LIFETIME_SECONDS)
+        self._remember(gateway, opened)
+        published = _external(opened) | published
+        if published != self._published.get(gateway.address):
+            self._published[gateway.address] = published
+            self.notes.save_external_ports(self._published)
+
     def _report_endpoints(self) -> None:
         """Log the endpoints and call `changed`, if they have changed."""
         reported = self.endpoints()
@@ -143,17 +167,11 @@ class RouterPorts:
             self.observer.info("router.ports", opened=", ".join(end.grpc for end in reported))
             self.changed()
 
-    async def _ask(self, gateway: Gateway, lifetime_seconds: int) -> list[OpenedPort]:
-        """Open all ports, or withdraw them with a lifetime of 0. Raises: Unreachable, Refused, Corrupt."""
-        current = {port.internal_port: port.external_port for port in self._opened.get(gateway, ())}
-        before = self._permanent.get(gateway, {}) | current
-        wanted = {port: before.get(port, port) for port in self.ports}
+    async def _ask(self, gateway: Gateway, wanted: Mapping[int, int], lifetime_seconds: int) -> list[OpenedPort]:
+        """Open ports, or withdraw them with a lifetime of 0. Raises: Unreachable, Refused, Corrupt."""
         if gateway not in self._by_upnp:
             try:
-                return [
-                    await open_port(gateway, internal, external, lifetime_seconds, self.nonce)
-                    for internal, external in wanted.items()
-                ]
+                return await open_ports(gateway, wanted, lifetime_seconds, self.nonce)
             except (Unreachable, UnsupportedVersion):
                 if ":" in gateway.own_address:
                     raise
@@ -163,7 +181,7 @@ class RouterPorts:
 
     async def _withdraw(self, gateway: Gateway) -> None:
         with contextlib.suppress(CollectiveError):  # they end by themselves, or are closed at the next start
-            await self._ask(gateway, 0)
+            await self._ask(gateway, _external(self._opened[gateway]), 0)
             self._remember(gateway, ())
 
     async def _close_permanent(self) -> None:
@@ -176,10 +194,14 @@ class RouterPorts:
 
     def _remember(self, gateway: Gateway, opened: Iterable[OpenedPort]) -> None:
         """Save which mappings are permanent, for the next start."""
-        permanent = {port.internal_port: port.external_port for port in opened if not port.lifetime_seconds}
+        permanent = _external(port for port in opened if not port.lifetime_seconds)
         if permanent != self._permanent.get(gateway, {}):
             self._permanent[gateway] = permanent
             self.notes.save_lasting_ports({at: ports for at, ports in self._permanent.items() if ports})
+
+
+def _external(opened: Iterable[OpenedPort]) -> dict[int, int]:
+    return {port.internal_port: port.external_port for port in opened}
 
 
 async def _ask_by_upnp(gateway: Gateway, wanted: Mapping[int, int], lifetime_seconds: int) -> list[OpenedPort]:
@@ -201,6 +223,8 @@ async def _ask_by_upnp(gateway: Gateway, wanted: Mapping[int, int], lifetime_sec
     try:
         reported = json.loads(out[:MAX_UPNP_ANSWER_BYTES])
         if reason := reported.get("error"):
+            if (own := reported.get("address")) is not None and not is_public(own):  # miniupnpd then says ""
+                reason = f"{reason}; it has no public address, so it is offline or {BEHIND_ANOTHER}"
             raise Unreachable(str(reason))
         address = str(reported.get("address", ""))
         return [OpenedPort(int(one), int(other), address, int(lifetime)) for one, other, lifetime in reported["opened"]]

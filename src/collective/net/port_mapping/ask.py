@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachabl
 from collective.net.port_mapping.gateways import Gateway
 from collective.net.port_mapping.packets import (
     NATPMP_ADDRESS_REQUEST,
+    NEEDED_PORTS,
     SERVER_PORT,
     OpenedPort,
     UnsupportedVersion,
@@ -30,6 +31,20 @@ MAX_ANSWER_BYTES = 2048  # more than a packet on the local network has
 Answer = TypeVar("Answer")
 
 
+async def open_ports(
+    gateway: Gateway, wanted: Mapping[int, int], lifetime_seconds: int, nonce: bytes
+) -> list[OpenedPort]:
+    """`open_port` for each internal and external port. Raises: as that, if one of the `NEEDED_PORTS` fails."""
+    opened: list[OpenedPort] = []
+    for internal, external in wanted.items():
+        try:
+            opened.append(await open_port(gateway, internal, external, lifetime_seconds, nonce))
+        except CollectiveError:
+            if len(opened) < NEEDED_PORTS:
+                raise
+    return opened
+
+
 async def open_port(
     gateway: Gateway, internal_port: int, external_port: int, lifetime_seconds: int, nonce: bytes
 ) -> OpenedPort:
@@ -40,7 +55,7 @@ async def open_port(
     asked = pcp_request(gateway.own_address, internal_port, external_port, lifetime_seconds, nonce)
     try:
         return await _ask(gateway, asked, lambda answer: pcp_opened(answer, internal_port, nonce))
-    except UnsupportedVersion:
+    except (UnsupportedVersion, Unreachable):  # some routers of NAT-PMP ignore other versions
         if ":" in gateway.own_address:
             raise
     asked = natpmp_request(internal_port, external_port, lifetime_seconds)

@@ -13,6 +13,7 @@ from collective.core.errors import Corrupt, Refused
 
 SERVER_PORT = 5351  # of the router, for both protocols
 NONCE_BYTES = 12
+NEEDED_PORTS = 2  # the first ones asked for, of calls and data; a router may refuse the others
 TCP = 6
 ANSWER = 0x80  # set in the operation of every answer
 

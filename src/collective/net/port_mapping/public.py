@@ -24,6 +24,7 @@ INNER_NETWORKS = tuple(
     )
 )
 GLOBAL_UNICAST = ipaddress.ip_network("2000::/3")
+BEHIND_ANOTHER = "it stands behind another router"  # said of a router without a public address
 
 
 def is_public(text: str) -> bool:

@@ -3,6 +3,7 @@
     {"gateway": "192.168.1.1", "own": "192.168.1.10", "lifetime_seconds": 3600, "ports": [[8001, 8001], [8002, 8002]]}
     {"opened": [[8001, 8001, 3600], [8002, 20417, 3600]], "address": "203.0.113.7"}        or {"error": "…"}
 
+An error has the router's "address" too, if it answered that question.
 `ports` are internal and wanted external ones; a lifetime of 0 withdraws them. It runs as a process of its own, without
 keys and with little memory: what a router answers has no other limit. Only answers of the router itself count, not
 those of other devices that claim to be one.
@@ -17,11 +18,12 @@ import resource
 import socket
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 from collective.net.port_mapping.igd import IgdError, WanService, connected_service, wan_services
+from collective.net.port_mapping.packets import NEEDED_PORTS
 
 GROUP = ("239.255.255.250", 1900)
 KINDS = (
@@ -37,10 +39,10 @@ MAX_ANSWER_BYTES = 4096
 MAX_MEMORY_BYTES = 1 << 30  # of this process
 DESCRIPTION = "Collective"
 OTHER_PORTS = range(20_000, 60_000)
-TRIES = 4
+TRIES = 3  # of those
 # Errors of AddPortMapping. Source: WANIPConnection:2. Many routers answer 402, invalid arguments, to a lease that ends.
 ONLY_WITHOUT_END = (725, 402)
-PORT_TAKEN = (718, 729)  # by another machine; by the router itself or a rule that its owner made
+TRY_ANOTHER = (718, 729, 606)  # another machine has the port; the router or a rule has it; it is not allowed
 
 _LOCATION = re.compile(rb"^location:[ \t]*(http://[!-~]{1,400})[ \t]*\r?$", re.IGNORECASE | re.MULTILINE)
 
@@ -80,6 +82,7 @@ def _search(router: str, own: str) -> str:
 def reply(request: dict[str, Any]) -> dict[str, Any]:
     """Do what one request asks."""
     router, own, lifetime = str(request["gateway"]), str(request["own"]), int(request["lifetime_seconds"])
+    address = None
     try:
         if not (url := _search(router, own)):
             return {"error": f"the router {router} does not answer to UPnP"}
@@ -89,24 +92,26 @@ def reply(request: dict[str, Any]) -> dict[str, Any]:
                 if _mapping_of(service, external) == (own, internal):
                     service.call("DeletePortMapping", **_port(external))
             return {"opened": []}
-        opened = _open_all(service, own, request["ports"], lifetime)
+        with suppress(IgdError, OSError):
+            address = service.call("GetExternalIPAddress").get("NewExternalIPAddress", "")
+        return {"opened": _open_all(service, own, request["ports"], lifetime), "address": address or ""}
     except IgdError as error:
-        return {"error": f"the router refuses to open a port: {error}"}
+        return {"error": f"the router refuses to open a port: {error}", "address": address}
     except OSError as error:
         return {"error": f"the router {router} does not answer to UPnP: {error}"}
-    try:
-        address = service.call("GetExternalIPAddress").get("NewExternalIPAddress", "")
-    except (IgdError, OSError):
-        address = ""
-    return {"opened": opened, "address": address}
 
 
 def _open_all(service: WanService, own: str, ports: list[list[int]], lifetime: int) -> list[list[int]]:
-    """When one fails, those that were opened for good are closed again: the caller would never learn of them."""
-    opened = []
+    """When a needed one fails, those opened for good are closed again: the caller would never learn of them."""
+    opened: list[list[int]] = []
     with ExitStack() as undo:
         for internal, wanted in ports:
-            external, granted = _open(service, own, internal, wanted, lifetime)
+            try:
+                external, granted = _open(service, own, internal, wanted, lifetime)
+            except IgdError:
+                if len(opened) < NEEDED_PORTS:
+                    raise
+                continue
             opened.append([internal, external, granted])
             if not granted:
                 undo.callback(service.call, "DeletePortMapping", **_port(external))
@@ -114,17 +119,19 @@ def _open_all(service: WanService, own: str, ports: list[list[int]], lifetime: i
     return opened
 
 
-def _open(service: WanService, own: str, internal: int, external: int, lifetime: int) -> tuple[int, int]:
+def _open(service: WanService, own: str, internal: int, wanted: int, lifetime: int) -> tuple[int, int]:
     """Map a port: (external port, lifetime, 0 for permanent). Mappings of other machines or programs are left alone."""
-    for _ in range(TRIES):
+    refusal = IgdError(0, "all ports that were tried lead elsewhere")
+    substitutes = random.Random(f"{own}:{internal}").sample(OTHER_PORTS, TRIES)  # the same each time
+    for external in (wanted, *substitutes):
         if _mapping_of(service, external) in (None, (own, internal)):
             try:
                 return external, _add(service, own, internal, external, lifetime)
             except IgdError as error:
-                if error.code not in PORT_TAKEN:
+                if error.code not in TRY_ANOTHER:
                     raise
-        external = random.choice(OTHER_PORTS)
-    raise IgdError(0, "all ports that were tried lead elsewhere")
+                refusal = error
+    raise refusal
 
 
 def _add(service: WanService, own: str, internal: int, external: int, lifetime: int) -> int:
