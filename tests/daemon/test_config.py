@@ -269,7 +269,15 @@ def test_a_password_in_a_broken_file_is_not_repeated(file: Path, text: str) -> N
     assert "SECRET" not in str(caught.value).upper()
 
 
-@pytest.mark.parametrize("place", ["s3://KEY:SECRET@b/p", "s3://KEY:a/SECRET@b", "https://KEY:SECRET@example.org/b"])
+@pytest.mark.parametrize("place", ["s3:films/alice", "s3:/films/alice"])
+def test_a_bucket_in_another_spelling_does_not_become_a_folder(place: str) -> None:
+    with pytest.raises(Misconfigured, match="s3://BUCKET/PREFIX"):
+        storage_place(place, Path())
+
+
+@pytest.mark.parametrize(
+    "place", ["s3://KEY:SECRET@b/p", "s3://KEY:a/SECRET@b", "https://KEY:SECRET@example.org/b", "s3://b/p?key=SECRET@"]
+)
 def test_a_key_in_the_storage_path_is_refused_and_not_repeated(place: str) -> None:
     """As a bucket's name it would stand in the log, in `status` and in the start line."""
     with pytest.raises(Misconfigured, match="AWS_SECRET_ACCESS_KEY") as caught:

@@ -263,7 +263,9 @@ async def test_an_object_store_that_is_down_lowers_availability(
         status = lane_pb2.NodeStatusReply(storage_path="s3://films/a", disk_errors=len(error), last_disk_error=error)
         status.store_fault = store_fault(failed.value if error else None)
         report = service.document([replace(ANSWERS, status=status)], peers(bob=bob, carol=State.ALIVE))
-        assert ("An object store reports errors" in summary(report)) == bool(error and call[0] not in ("put", "delete"))
+        is_failing = bool(error and call[0] not in ("put", "delete"))
+        assert ("An object store reports errors" in summary(report)) == is_failing
+        assert bool(report["datastores"][0]["below_target_now"]) == (is_failing or bob is State.DEAD)
         await watch.note(report, 30.0)
     assert service.history.availability(store_of(alice).feed_id.hex()) == share
 

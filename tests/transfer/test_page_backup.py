@@ -302,6 +302,20 @@ async def test_a_bucket_keeps_every_page_through_failures_and_older_databases(
     assert safe
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("damage", ["emptied", "deleted"])
+async def test_segments_that_others_damaged_are_written_again(alice: Catalog, damage: str, restarts: bool) -> None:
+    objects = Mock(wraps=MemoryStore())
+    pages, backup = add(alice, 3), in_bucket(alice, objects)
+    await backup.tick(0.0)
+    (segment,) = objects.list().collect()
+    objects.put(segment["path"], b"") if damage == "emptied" else objects.delete(segment["path"])
+    await (in_bucket(alice, objects).tick(1.0) if restarts else backup.tick(3600.0))
+    lose_database(alice)
+    await in_bucket(alice, objects).tick(0.0)
+    assert stored(alice) == pages
+
+
 async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PageBucket, "slack_bytes", 1000)
     objects = Mock(wraps=MemoryStore())

@@ -18,6 +18,7 @@ FILE_GONE = "the file is gone"
 UNREADABLE = "its file cannot be read"  # quarantine reason: the chunk may still be intact
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
 NOT_READ, PARTLY_READ = "cannot be read", "cannot be read in part"  # the second: other objects can be read
+STORE_FULL_HINT = "raise the limit at the object store, or remove files and run `collective trash empty`"
 
 OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
 OnLost = Callable[[bytes, str], None]  # takes a chunk's id, and why it is gone or broken

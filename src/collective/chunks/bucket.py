@@ -210,8 +210,8 @@ class Bucket:
         if size_bytes is None:
             self._breaker.refusal = kind(
                 f"{self._url} is not the bucket that was here before: it lacks this node's marker",
-                "look at AWS_ENDPOINT_URL and at the store; if what lay there is gone for good, stop the node and "
-                f"rm -r {self.directory}",
+                "look at the prefix, at AWS_ENDPOINT_URL and at the store; if what lay there is gone for good, or a"
+                f" further node takes that prefix over, stop the node and rm -r {self.directory}",
             ).local()
             raise self._breaker.refusal.bare()
         if size_bytes != len(self._node.encode()):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError, GenericError
 
-from collective.chunks.backend import NOT_DELETED, NOT_READ, NOT_WRITTEN, ObjectStoreError
+from collective.chunks.backend import NOT_DELETED, NOT_READ, NOT_WRITTEN, STORE_FULL_HINT, ObjectStoreError
 
 if TYPE_CHECKING:
     from obstore.store import MemoryStore, S3Store
@@ -24,15 +24,17 @@ NAMES_AT_ONCE = 1000  # as many as one answer of S3 has
 SERVERS_HINT = "look at the object store's servers, and at what stands in front of them"
 HINTS = {  # by what the cause says; the first that fits
     "NoSuchBucket": "make the bucket; its name, and AWS_ENDPOINT_URL, may be mistyped",
+    "InvalidBucketName": "write s3://BUCKET/PREFIX; the object store's address goes into AWS_ENDPOINT_URL",
     "TimeTooSkewed": "set the clock of this machine, or of the store",
     "HeaderMalformed|PermanentRedirect|region": "set AWS_REGION to the bucket's region",
     "[Vv]irtual.host": "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true and AWS_ENDPOINT_URL=https://BUCKET.HOST",
     "ExpiredToken": "write a new key and session token to ~/.aws/credentials",
-    "[Qq]uota|StorageFull|Insufficient|cap exceeded": "raise the limit at the object store, or make room there",
+    "[Qq]uota|StorageFull|Insufficient|cap exceeded": STORE_FULL_HINT,
     "InvalidObjectState": "restore the archived objects, and remove the lifecycle rule that archives them",
     "Object Lock": "use a bucket without Object Lock",
     "CaUsedAsEndEntity": "give the store a certificate with CA:FALSE, and name it or its authority in AWS_CA_BUNDLE",
-    "InvalidCertificate": "look at the store's certificate; name your own authority's in AWS_CA_BUNDLE",
+    "InvalidCertificate": "the store's certificate must be valid now and have its host in subjectAltName; name your own"
+    " authority's in AWS_CA_BUNDLE, and start the node again when that file has changed",
     "InvalidMessage": "if the store has no TLS, begin AWS_ENDPOINT_URL with http://",
     "^413": "let the proxy in front of the store pass requests of 9 MB (nginx: client_max_body_size)",
     "SignatureDoesNotMatch|Invalid signature": "look at AWS_SECRET_ACCESS_KEY; a proxy must pass on the Host header",

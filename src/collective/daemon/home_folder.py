@@ -31,6 +31,10 @@ LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
 LOCK_WAIT_SECONDS = 5.0  # a command holds the lock for well under a second
 LOCK_POLL_SECONDS = 0.05
+BUCKET_HINT = (
+    "write s3://BUCKET/PREFIX; the object store's address goes into AWS_ENDPOINT_URL, and its key into"
+    " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+)
 
 
 def expand_home(text: str) -> str:
@@ -48,6 +52,8 @@ def storage_place(text: str, default: Path) -> str:
     if "://" in text:
         name, prefix = bucket_of(text)
         return f"s3://{name}/{prefix}".rstrip("/")
+    if text.strip().lower().startswith("s3:") and not os.path.isdir(text.strip()):  # as rclone and restic write it
+        raise Misconfigured(f"{text!r} names neither a folder nor a bucket", BUCKET_HINT)
     return str(Path(expand_home(text) or default).absolute())
 
 
@@ -57,12 +63,9 @@ def bucket_of(place: str) -> tuple[str, str]:
     if not separator:
         return "", ""
     name, _, prefix = rest.partition("/")
-    if scheme.lower() != "s3" or not name or "@" in (rest if ":" in name else name):  # a key may have a slash
-        raise Misconfigured(
-            f"{place!r} names neither a folder nor a bucket",
-            "write s3://BUCKET/PREFIX; the object store's address goes into AWS_ENDPOINT_URL, and its key into"
-            " AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-        )
+    has_settings = "@" in (rest if ":" in name else name) or "=" in rest.partition("?")[2]  # a key may have a slash
+    if scheme.lower() != "s3" or not name or has_settings:
+        raise Misconfigured(f"{place!r} names neither a folder nor a bucket", BUCKET_HINT)
     return name, prefix.strip("/")
 
 

@@ -218,11 +218,13 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
     disk_note, index = home.path / f"{node}.disk", home.path / f"{node}.bucket"
     is_bucket = bool(bucket_of(place)[0])
     if is_bucket and exists(disk_note) and not has_index(index) and not has_unused_disk(home, node):
+        disk = noted_disk(home, node)
         raise Misconfigured(
-            f"{node} has its chunks in {noted_disk(home, node) or 'a folder'}, not in {place}",
+            f"{node} has its chunks in {disk or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
-            "if that disk is gone for good, or the bucket was this node's before a recovery: "
-            f"rm {shlex.quote(str(disk_note))}",
+            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}; if the bucket was this node's before a"
+            " recovery, do that too, and keep the files stored since by starting the further node with"
+            f" --storage-path {shlex.quote(disk or 'FOLDER')}",
         )
     if not is_bucket and not exists(disk_note) and has_index(index):
         raise Misconfigured(

@@ -76,7 +76,7 @@ def node_findings(
         yield from _disk_findings(name, node.status, is_bucket=node.is_bucket)
         if node.status.is_read_only:
             cause, mend = node.trouble
-            if name not in draining:
+            if name not in draining and not node.is_silent_to_others:  # a drain has to read it
                 mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
         elif name not in draining and not _has_room(node):

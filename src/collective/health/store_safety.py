@@ -62,7 +62,7 @@ def reach_of(
     if any(node.status is not None for node in nodes):
         perhaps |= {reader.own_domain}
         unregistered = nodes_on_record(reader) - {str(node.address) for node in nodes} - awaited
-        if not unregistered and not any(node.withholds_chunks for node in nodes):
+        if not unregistered and not any(node.is_silent_to_others for node in nodes):
             surely |= {reader.own_domain}
     failing = frozenset({reader.own_domain} if any(node.store_read_error for node in nodes) else ())
     return ReachableMembers(surely, perhaps, silent, failing)

@@ -269,7 +269,7 @@ class _Copy:
             )
         except CollectiveError as error:
             if isinstance(error, Unreachable) and not error.hint:
-                error.hint = "when that home is back, type the same command again: it keeps what has arrived"
+                error.hint = "when that home can give it again, type the same command again: it keeps what has arrived"
             self._errors[node.ino] = self._result.failures.add(target, error)
             return
         if node.mode & SET_ID_BITS:

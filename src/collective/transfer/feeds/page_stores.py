@@ -153,7 +153,8 @@ class PageBucket:
         sizes = await self._ask(lambda client, path: client.sizes(path), "pages")
         found = [match for path in sizes if (match := _SEGMENT.fullmatch(path))]
         own = [one for one in found if int(one[1], 16) == generation.id and int(one[2]) < generation.count]
-        is_complete = sum(int(one[3], 16) for one in own) == generation.checksum
+        size_bytes = sum(sizes[one[0]] + REQUEST_BYTES for one in own)
+        is_complete = (sum(int(one[3], 16) for one in own), size_bytes) == (generation.checksum, generation.size_bytes)
         self._sizes = {one[0]: sizes[one[0]] for one in found}
         self._own = {one[0] for one in own if is_complete}
         return self._own, self._sizes.keys() - self._own

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from collective.chunks import CandidateNode, rank_nodes
+from collective.chunks.backend import STORE_FULL_HINT
 from collective.chunks.disk import whole_disk_error
 from collective.core.address import parse_address
 from collective.core.disk_errors import INODES_HINT
@@ -411,6 +412,8 @@ class NodeDirectory:
                 status.quarantined_count = min(status.quarantined_count, len(node.missing & self.unrepaired))
             if status.is_read_only and node.is_bucket:
                 node.trouble = status.last_disk_error, status.last_disk_hint
+                if status.last_disk_hint == STORE_FULL_HINT:  # its status cannot say how much is free
+                    self.when_full(0)
             elif status.is_read_only:
                 refusal = whole_disk_error(OSError(errno.EROFS, ""), f"{status.storage_path} cannot be written to")
                 node.trouble = refusal.message, refusal.hint
