@@ -37,3 +37,14 @@ def test_a_right_in_a_folder_is_listed_with_the_folder():
         "bob@m may read",
         "bob@m may write in /media/in",
     ]
+
+
+def test_a_right_that_was_passed_on_names_its_giver_and_hides_no_end() -> None:
+    bob, given = "bob@m.collective", {"path": b"/media", "rights": [feed_pb2.READ]}
+    grants = [
+        feed_pb2.Grant(subject=bob, granted_by="coord@alice.m.collective", valid_until_milliseconds=1 << 41, **given),
+        feed_pb2.Grant(subject=bob, granted_by="coord@bob.m.collective", **given),
+    ]
+    own, passed_on = access_lines(control_pb2.DataStoreInfo(path=b"/media", owner="alice@m.collective", grants=grants))
+    assert own.startswith(f"{bob} may read until 2039")
+    assert passed_on == f"{bob} may read, while {bob} may share it"

@@ -75,6 +75,14 @@ def test_a_friend_adopts_what_a_removed_member_left(federation: Federation, tmp_
     assert (tmp_path / "kept").read_bytes() == film.read_bytes()
 
 
+def is_refused(file: Path) -> bool:
+    try:
+        file.open("ab").close()
+    except PermissionError:
+        return True
+    return False
+
+
 def test_a_log_that_is_open_during_the_adoption_keeps_its_writes(federation: Federation, tmp_path: Path) -> None:
     check_mounting()
     bob, alice = federation.found("bob"), federation.join("alice")
@@ -90,6 +98,8 @@ def test_a_log_that_is_open_during_the_adoption_keeps_its_writes(federation: Fed
     bob.ok("mount", tmp_path / "library")
     with (tmp_path / "library/media/logs/log").open("ab") as log:
         bob.ok("federation", "remove", "alice", "--now")
+        wait_for(lambda: is_refused(tmp_path / "library/media/logs/log"), "the mount to take no more changes")
+        wait_for(lambda: "was removed before it got" in bob.run("status").out, "the queued changes to be named")
         bob.ok("datastore", "adopt", "/media")
         wait_for(lambda: not bob.ok("pending", "--json").json["pending"], "the queue to move")
         log.write(b"more")

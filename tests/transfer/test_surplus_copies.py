@@ -703,6 +703,23 @@ def test_pinned_files_do_not_hide_those_that_may_leave(world: World, monkeypatch
     assert [version for _, version, _ in found] == [newest]
 
 
+def test_an_overwritten_content_stays_while_a_file_has_its_chunks(world: World) -> None:
+    """As after `--from-folder`: its leaving would free nothing."""
+    alice, chunks = world.alice, [ChunkReference(os.urandom(32), 2 << 20)]
+    (old,) = put_versions(alice, world.store, 1, [ALICE], chunks=chunks)
+    inode = alice.reader.tree.resolve(b"/media/" + old.hex().encode()).number
+    put_versions(alice, world.store, 1, [ALICE], inode=inode)
+
+    def may_leave() -> list[bytes]:
+        return [one for _, one, _ in overflow.longest_unopened(alice.writer, alice.reader.store(world.store))]
+
+    assert may_leave() == [old]
+    (twin,) = put_versions(alice, world.store, 1, [ALICE], chunks=chunks)
+    assert may_leave() == [twin]
+    overflow.leave(alice.writer, (world.store, twin), [BOB])
+    assert may_leave() == [old]
+
+
 async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) -> None:
     """It names no chunk to the guard. The second file is stored while the round is under way."""
     alice, holes = world.alice, [ChunkReference(None, 5000)]

@@ -92,7 +92,8 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
     made = [invite for invite in reply.invites if keys.made(invite.terms, invite.tag) and invite.id == keys.id]
     if not made:
         raise NotFound(
-            "that home knows no such invite", "check the code, and that it is a home of the inviter's federation"
+            "that home knows no such invite",
+            "check the code, and that it is a home of the inviter's federation; if revoked, ask for a new one",
         )
     terms = admission_pb2.InviteTerms.FromString(made[0].terms)
     root = parse_certificate(reply.root_certificate, "the root certificate in the answer")

@@ -13,6 +13,7 @@ from collective.cli.calls import call, place_of
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, note, print_result
 from collective.cli.times import shown_minute
+from collective.core.address import member_identity, parse_address
 from collective.core.errors import Misconfigured, Refused
 from collective.core.pasted import as_typed
 from collective.core.sizes import parse_duration
@@ -147,19 +148,21 @@ def _until_milliseconds(text: str) -> int:
 
 
 def access_lines(info: control_pb2.DataStoreInfo) -> Iterator[str]:
-    """Who may do what in a DataStore and its folders. A right that several grants give is listed once, with the latest
-    end."""
-    ends: defaultdict[tuple[bytes, str], dict[feed_pb2.Right.ValueType, int]] = defaultdict(dict)
+    """Who may do what in a DataStore and its folders. A right that several grants of one member give is listed once,
+    with the latest end."""
+    ends: defaultdict[tuple[bytes, str, str], dict[feed_pb2.Right.ValueType, int]] = defaultdict(dict)
     for grant in info.grants:
-        rights = ends[grant.path, grant.subject]
+        giver = member_identity(parse_address(grant.granted_by).domain) if grant.granted_by else info.owner
+        rights = ends[grant.path, grant.subject, giver]
         for right in grant.rights:
             known = rights.get(right, grant.valid_until_milliseconds)
             rights[right] = known and grant.valid_until_milliseconds and max(known, grant.valid_until_milliseconds)
-    for (path, subject), rights in ends.items():
+    for (path, subject, giver), rights in ends.items():
+        passed_on = "" if giver == info.owner else f", while {giver} may share it"
         inside = f" in {shown_name(path)}" if path != info.path else ""
         for end in dict.fromkeys(rights.values()):
             same_end = sorted(right for right in rights if rights[right] == end)
-            yield _line(subject, same_end, end) + inside
+            yield _line(subject, same_end, end) + inside + passed_on
 
 
 def grant_line(grant: feed_pb2.Grant) -> str:

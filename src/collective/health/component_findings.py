@@ -528,7 +528,10 @@ def certificate_findings(left_seconds: float, *, needs_root: bool = False) -> It
         yield Finding(
             "error",
             "this home's certificates have ended, and other members refuse it",
-            "it asks them for new ones by itself, as soon as a home that has them is reached; compare the clocks too",
+            "it asks them for new ones by itself, as soon as a home that has them is reached; compare the clocks too"
+            + (
+                "; if the home that admits members is gone, a deputy runs: collective federation take-over" * needs_root
+            ),
             "certificate",
         )
     elif left_seconds < CERTIFICATE_WARNING_SECONDS:

@@ -12,7 +12,7 @@ from collective.catalog import Catalog
 from collective.catalog.commit import outbox
 from collective.catalog.commit.conflicts import ConflictReport, list_conflicts
 from collective.catalog.models import path_text
-from collective.core.errors import Refused
+from collective.core.errors import Refused, names_removal
 from collective.core.sizes import format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.health.finding import Finding
@@ -105,7 +105,16 @@ class ChangesReport:
         for journal in self.journals:
             yield _journal_finding(journal)
         for row in self._queued:
-            if row["state"] == "refused":
+            if row["state"] == "refused" and names_removal(row["reason"], row["owner"]):
+                yield Finding(
+                    "warning",
+                    f"{row['owner']} was removed before it got {format_count(row['changes'], 'change')} of this home",
+                    "they go to the member who adopts that DataStore (collective datastore adopt); or copy their files"
+                    " with collective pending --save FOLDER, then --discard --all",
+                    "changes-refused",
+                    row["owner"],
+                )
+            elif row["state"] == "refused":
                 yield Finding(
                     "warning",
                     f"{row['owner']} refused {format_count(row['changes'], 'change')}"

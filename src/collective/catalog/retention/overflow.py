@@ -8,7 +8,8 @@ A file counts as opened when programs read it through this home's mounts, or whe
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -53,7 +54,7 @@ def longest_unopened(
 ) -> Iterator[tuple[float, bytes, int]]:
     """(when it was opened, version id, plain bytes) of the versions that may leave this home. Removed, overwritten and
     unreadable ones come first, then the least recently opened. `limit` None: all. Reads every version: not for event
-    loops."""
+    loops. A removed or overwritten version is left out while a file that is placed here has the same chunks."""
     rows = writer.database.rows(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"
@@ -65,7 +66,30 @@ def longest_unopened(
         store.store_number,
         LEAST_BYTES,
     )
-    return islice((row for row in rows if not is_pinned(writer, row[1])), limit)
+    in_use = _chunk_lists_in_use(writer, {size_bytes for opened, _, size_bytes in rows if not opened})
+
+    def frees_space(opened: float, version_id: bytes) -> bool:
+        return bool(opened or not in_use) or _chunk_list(writer.reader.layout(store.feed_id, version_id)) not in in_use
+
+    return islice((row for row in rows if frees_space(*row[:2]) and not is_pinned(writer, row[1])), limit)
+
+
+def _chunk_lists_in_use(writer: FeedWriter, sizes: Set[int]) -> set[int]:
+    """Of the files in own DataStores that are placed here and have one of these sizes."""
+    if not sizes:
+        return set()
+    layouts = writer.database.column(
+        "SELECT v.layout FROM datastores d CROSS JOIN versions v ON v.feed_id = d.feed_id WHERE d.owner = ?1"
+        f" AND NOT v.released AND v.size_bytes IN (SELECT value FROM json_each(?2)) AND {PLACED_HERE}"
+        " AND EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id)",
+        writer.own_domain,
+        json.dumps(sorted(sizes)),
+    )
+    return {_chunk_list(writer.database.decode(feed_pb2.Layout, layout)) for layout in layouts}
+
+
+def _chunk_list(layout: feed_pb2.Layout) -> int:
+    return hash(tuple(layout.pages))
 
 
 def leaving_bytes(writer: FeedWriter, store: DataStore) -> int:

@@ -235,6 +235,8 @@ class CoordinatorClient:
         return self._may(feed_pb2.DELETE, store, path)
 
     def _may(self, right: int, store: DataStore, path: bytes | None) -> bool:
+        if store.is_orphaned and not store.is_hidden:  # once it is adopted, files that are still open go to the adopter
+            return False
         own = self._side.credentials.identity.address
         return self._side.reader.may(own, right, store.feed_id, path, now=self._clock.wall()).allowed
 

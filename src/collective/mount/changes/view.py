@@ -17,7 +17,7 @@ from contextlib import suppress
 from math import inf
 
 from collective.catalog import Reader
-from collective.catalog.models import DataStore, Node
+from collective.catalog.models import ORPHANED_HINT, DataStore, Node
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
@@ -267,6 +267,8 @@ class TreeView:
         if not is_retry and self._refreshed_at != self.change_counter():  # the right or the key may be new
             self.refresh()
             return self.writable_store(node, of_names=of_names, is_retry=True)
+        if store.is_orphaned:
+            raise Refused(f"{store.owner}'s DataStore cannot be changed", ORPHANED_HINT)
         raise Refused(f"{store.owner} has not given WRITE here")
 
     def check_may_remove(self, directory: Node, taken: Node) -> None:
