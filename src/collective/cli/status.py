@@ -84,6 +84,7 @@ def status(show_connections: bool) -> None:
     for row in document["pending"]:
         reason = f": {row['reason']}" if row["reason"] else ""
         changes = (format_unsent if row["state"] == "unsent" else format_count)(row["changes"], "change")
+        changes = changes if row["changes"] else "changes"  # of a journal that was not counted
         say(f"  pending {row['owner']}  {changes} {row['state']}{reason}  ({row['mend']})")
     for row in [row for row in document["conflicts"] if not row.get("resolved")][:CONFLICTS_SHOWN]:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")
