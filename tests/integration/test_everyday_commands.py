@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,25 @@ def test_an_owner_streams_copies_and_converts_a_folder(homes: tuple[Home, Home],
         assert (file.read_bytes(), os.getxattr(file, "user.tag"), file.stat().st_mode & 0o777) == (FILM, b"new", 0o600)
     wait_for(lambda: "film" in alice.run("ls", "--at", "1s", "/media").out, "the film to be a second old")
     assert "there was no /media" in alice.run("ls", "--at", "2001-01-01", "/media").err
+
+
+def test_what_a_converted_folder_leaves_in_the_old_trash(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, _ = homes
+    for name in ("kept", "removed"):
+        (tmp_path / name).write_bytes(os.urandom(100_000))
+        alice.ok("put", tmp_path / name, f"/media/tax/{name}")
+    wait_for(lambda: "removed" in alice.run("ls", "--at", "1s", "/media/tax").out, "the files to be a second old")
+    before = datetime.now(UTC).isoformat()
+    alice.ok("datastore", "create", "/media/tax", "--from-folder")
+    assert "datastore rename /media/tax NEW_PATH" in alice.run("ls", "--at", before, "/media/tax").err
+    alice.ok("rm", "/media/tax/removed")
+    alice.ok("trash", "empty", "/media/tax", "--yes")
+    alice.ok("datastore", "rename", "/media/tax", "/private")
+    assert alice.ok("ls", "--at", before, "/media/tax").out.split() == ["kept"]
+    assert "trash empty /media/tax --versions" in alice.ok("datastore", "revoke", "/private", BOB).err
+    alice.ok("trash", "empty", "/media/tax", "--versions", "--yes")
+    alice.ok("datastore", "grant", "/private", "read", BOB)
+    assert "trash" not in alice.ok("datastore", "revoke", "/private", BOB).err
 
 
 def test_a_friend_pins_and_meets_a_quota(homes: tuple[Home, Home], tmp_path: Path) -> None:

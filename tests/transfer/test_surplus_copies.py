@@ -720,6 +720,14 @@ def test_an_overwritten_content_stays_while_a_file_has_its_chunks(world: World) 
     assert may_leave() == [old]
 
 
+def test_files_with_the_same_chunks_leave_one_after_the_other(world: World) -> None:
+    alice, films = world.alice, [[ChunkReference(os.urandom(32), 2 << 20)] for _ in range(2)]
+    a, b, a2, b2 = (put_versions(alice, world.store, 1, [ALICE], chunks=film)[0] for film in films * 2)
+    overflow.note_opened(alice.writer, {a: 4e9})
+    found = overflow.longest_unopened(alice.writer, alice.reader.store(world.store))
+    assert [version for _, version, _ in found] == [b, b2, a2, a]
+
+
 async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) -> None:
     """It names no chunk to the guard. The second file is stored while the round is under way."""
     alice, holes = world.alice, [ChunkReference(None, 5000)]

@@ -596,7 +596,7 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
     it is not readable here; without snapshots. For `alone`, copies do not count at the `ignored` members, nor at those
     that lack the DataStore's snapshot. Not for event loops."""
     held = []
-    for store in writer.reader.datastores():
+    for store in (one for one in writer.reader.datastores() if one.path == one.path_before):  # not deleted
         ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(
             "SELECT count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.size_bytes,"
             f" NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"

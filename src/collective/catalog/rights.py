@@ -13,12 +13,14 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache
 from itertools import product
+from shlex import quote
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised, invites_of
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired, path_covers
+from collective.catalog.queries.past_tree import first_folders, has_history_below
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -99,6 +101,8 @@ class Revocation:
         notes += self._side_effects(reader, withdrawn, left, lapsed, now)
         is_read = not self.rights or feed_pb2.READ in self.rights
         paths = [grant.path for grant in withdrawn if is_read and feed_pb2.READ in grant.rights]
+        if not self.giver:
+            notes += self._former_folders(reader, paths, [grant for grant in left if grant not in lapsed], now)
         for old in (store for store in reader.datastores() if store.is_orphaned):
             deciding = reader.successors(old, feed_pb2.READ, feed_pb2.DELETE)
             outdated = sorted(reader.outdated_members())
@@ -117,6 +121,23 @@ class Revocation:
                         f" {path_text(new.path)} had before its adoption, from {where}"
                     )
         return list(dict.fromkeys(notes))
+
+    def _former_folders(self, reader: Reader, paths: Sequence[bytes], left: Grants, now: float) -> Iterator[str]:
+        """Who loses READ at these paths, and still reads the trash of the DataStore that one was made from."""
+        pattern = parse_pattern(self.subject)
+        members = (FederatedAddress("coord", domain) for domain in sorted(reader.active_domains() - {self.owner}))
+        subjects = [one for one in members if pattern.includes(one, reader.federation_domain())]
+        for store in reader.datastores():
+            if store.owner != self.owner or not any(path_covers(at, store.path) for at in paths):
+                continue
+            for above, rest in first_folders(reader, store):
+                readers = [one for one in subjects if reader.judge(left, one, feed_pb2.READ, above, now=now).allowed]
+                if readers and has_history_below(reader, above, rest):
+                    yield (
+                        f"{', '.join(member_identity(one.domain) for one in readers)} can still fetch the files that"
+                        f" {path_text(store.path)} was made of, from the trash of {path_text(above.path)}; to end that:"
+                        f" collective trash empty {quote(path_text(above.path + b'/' + rest))} --versions"
+                    )
 
     def _side_effects(
         self, reader: Reader, withdrawn: Grants, left: Grants, lapsed: Grants, now: float

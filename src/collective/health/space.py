@@ -59,7 +59,7 @@ class ReturningSpace:
     def _read(self) -> _Outlook:
         endings, earlier = list[dict[str, Any]](), Counter[bytes]()
         for store in self.catalog.reader.own_datastores():
-            path = path_text(store.path)
+            path = path_text(store.path_before)
             for seconds, size_bytes in endings_of(self.catalog.writer, store) if store.readable else ():
                 if seconds is not None:
                     endings.append({"datastore": path, "size_bytes": size_bytes, "running_seconds": seconds})

@@ -18,7 +18,13 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, folder_entries, is_damaged
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
-from collective.catalog.queries.past_tree import PastTree, had_children, inodes_at, inodes_named, last_attributes
+from collective.catalog.queries.past_tree import (
+    PastTree,
+    former_folder_hint,
+    had_children,
+    inodes_named,
+    last_attributes,
+)
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
@@ -385,13 +391,8 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved, names: l
             if any(other.path == store.path_before for other in own):
                 remedy += f"; before that, rename the present one: collective datastore rename {quote(shown)} NEW_PATH"
             return remedy
-    for store in own if plan.store.owner == plan.writer.own_domain else ():
-        is_above = store.path != plan.store.path and path_covers(store.path, plan.store.path)
-        if is_above and inodes_at(plan.writer.reader, store, path[len(store.path) :].strip(b"/").split(b"/")):
-            return (
-                f"the DataStore {shown_path(store.path)} had that path before. To restore from it, move this one aside"
-                f" meanwhile: collective datastore rename {quote(shown_path(plan.store.path))} NEW_PATH"
-            )
+    if hint := former_folder_hint(plan.writer.reader, plan.store, b"/".join(names)):
+        return hint
     return "see what is: collective trash list. What was moved, also to a file manager's trash, is under its last path"
 
 

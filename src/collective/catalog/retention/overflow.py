@@ -9,6 +9,7 @@ A file counts as opened when programs read it through this home's mounts, or whe
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import islice
 from typing import NamedTuple
@@ -54,7 +55,10 @@ def longest_unopened(
 ) -> Iterator[tuple[float, bytes, int]]:
     """(when it was opened, version id, plain bytes) of the versions that may leave this home. Removed, overwritten and
     unreadable ones come first, then the least recently opened. `limit` None: all. Reads every version: not for event
-    loops. A removed or overwritten version is left out while a file that is placed here has the same chunks."""
+    loops.
+
+    Versions with the same chunks free nothing one by one. They follow each other, as opened with the last of them; a
+    removed or overwritten one is left out while a file that is placed here has its chunks."""
     rows = writer.database.rows(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"
@@ -67,11 +71,15 @@ def longest_unopened(
         LEAST_BYTES,
     )
     in_use = _chunk_lists_in_use(writer, {size_bytes for opened, _, size_bytes in rows if not opened})
-
-    def frees_space(opened: float, version_id: bytes) -> bool:
-        return bool(opened or not in_use) or _chunk_list(writer.reader.layout(store.feed_id, version_id)) not in in_use
-
-    return islice((row for row in rows if frees_space(*row[:2]) and not is_pinned(writer, row[1])), limit)
+    sizes, alike = Counter(size_bytes for _, _, size_bytes in rows), dict[object, list[tuple[float, bytes, int]]]()
+    for opened, version_id, size_bytes in rows:
+        may_share = sizes[size_bytes] > 1 or (in_use and not opened)
+        key = _chunk_list(writer.reader.layout(store.feed_id, version_id)) if may_share else version_id
+        if opened or key not in in_use:
+            alike.setdefault(key, []).append((opened, version_id, size_bytes))
+    groups = sorted(alike.values(), key=lambda group: group[-1][0])
+    free = (group for group in groups if not any(is_pinned(writer, version_id) for _, version_id, _ in group))
+    return islice(((group[-1][0], *row[1:]) for group in free for row in group), limit)
 
 
 def _chunk_lists_in_use(writer: FeedWriter, sizes: Set[int]) -> set[int]:

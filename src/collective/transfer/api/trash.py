@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.queries.past_tree import PastTree, former_folders
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
 from collective.core.errors import NotFound, Refused
@@ -78,6 +78,8 @@ class TrashService:
         writer, store_id, inodes = self.catalog.writer, store.feed_id, None
         if folder:
             inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder, with_backups=not removed_only)
+        if inodes and removed_only:
+            inodes = await asyncio.to_thread(self._without_moved, store, folder, inodes)
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         given_up = release.GivenUp()
@@ -88,8 +90,18 @@ class TrashService:
             self.deletion.soon()
         return given_up
 
+    def _without_moved(self, store: DataStore, folder: bytes, inodes: list[int]) -> list[int]:
+        """If the folder lies in another DataStore now: only the inodes whose paths that one lacks. The others are
+        earlier versions of files that exist."""
+        tree = self.catalog.reader.tree.committed()
+        if store.is_deleted or tree.datastore_at(store.path + b"/" + folder, store.owner)[0].feed_id == store.feed_id:
+            return inodes
+        paths = {one: b"/".join([store.path, *tree.last_names(store, one, {})]) for one in inodes}
+        return [one for one in inodes if self.catalog.reader.tree.find(paths[one], store.owner) is None]
+
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
-        """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
+        """Own DataStores at and below a path, deleted ones too; and those that it lies in or lay in, with the rest of
+        the path.
 
         Append-only ones are skipped, unless there is no other: then the caller reports why it cannot be emptied.
         """
@@ -101,10 +113,10 @@ class TrashService:
                 named.append((store, path[len(store.path_before) :].strip(b"/")))
         if not named and path == b"/":
             raise NotFound("no DataStore is yours", "each owner empties the trash of his own")
-        if not named:
-            return [self.catalog.reader.tree.datastore_at(path)]
+        named = named or [self.catalog.reader.tree.datastore_at(path)]
         with suppress(NotFound):
             above, rest = self.catalog.reader.tree.datastore_at(path)
-            if rest and above.owner == self.catalog.own_domain:
-                named.append((above, rest))
+            if above.owner == self.catalog.own_domain and not above.limits.append_only:
+                more = [(above, rest), *former_folders(self.catalog.reader, path, above)]
+                named += [one for one in more if all(one[0].feed_id != store.feed_id for store, _ in named)]
         return [(store, folder) for store, folder in named if not store.limits.append_only] or named[:1]

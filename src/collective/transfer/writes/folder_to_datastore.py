@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from shlex import quote
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import MADE_AT, configure_datastore, grant_again
+from collective.catalog.datastores import configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
-from collective.catalog.models import path_text
+from collective.catalog.models import MADE_AT, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests.path_changes import copy_node
