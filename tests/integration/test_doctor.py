@@ -9,7 +9,7 @@ import pytest
 from support.homes import Federation, Home, wait_for
 from support.networks import Network, require_namespaces
 
-from collective.cli.doctor import _other_ports, _router
+from collective.cli.doctor import _other_ports, _public_addresses, _router
 from collective.net.port_mapping.public import BEHIND_ANOTHER
 from collective.wire import control_pb2, feed_pb2
 
@@ -74,6 +74,17 @@ def test_behind_two_routers_the_outer_one_is_named_until_a_member_gets_through()
     assert [(check.state, "outer router" in check.mend) for check in _router(reach)] == [("warning", True)]
     place.calls_reason = ""
     assert [check.state for check in _router(reach)] == ["ok"]
+
+
+def test_a_public_address_is_named_while_members_come_only_by_other_ways() -> None:
+    reach = control_pb2.CheckReachReply()
+    places = reach.answers.add(over_line=True).places
+    places.add(endpoint=feed_pb2.Endpoint(type="lan", grpc="192.168.1.10:8001"), calls_reason="no answer")
+    assert not list(_public_addresses(reach))
+    places.add(endpoint=feed_pb2.Endpoint(type="direct", grpc="vps.example.org:8001"), calls_reason="nothing listens")
+    assert ["vps.example.org:8001" in check.message for check in _public_addresses(reach)] == [True]
+    places[0].calls_reason = ""  # a home in the same house may be unable to use the public one
+    assert not list(_public_addresses(reach))
 
 
 def test_a_forwarded_port_is_named_only_while_nobody_reaches_it() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 from support.clocks import ManualClock
@@ -74,6 +75,18 @@ def test_each_member_has_memory_of_its_own() -> None:
     greedy.close()
     other.close()
     assert memory.share("greedy").try_take(60)
+
+
+@pytest.mark.parametrize("header", [b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n", b"\r\n\r\n\0\r\nQUIT\n"])
+async def test_the_proxy_protocol_is_named_in_the_log(recorder, clock, header: bytes) -> None:
+    entrance = Acceptor(AsyncMock(), 30.0, clock, recorder)
+    reader, writer = await asyncio.open_connection("127.0.0.1", await entrance.open("127.0.0.1", 0))
+    writer.write(header)
+    with contextlib.suppress(ConnectionError):
+        await reader.read()
+    writer.close()
+    await entrance.close()
+    assert ["PROXY protocol" in fields["reason"] for _, fields in recorder.events] == [True]
 
 
 def test_frames_are_found_however_they_arrive() -> None:

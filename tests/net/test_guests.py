@@ -77,6 +77,15 @@ async def test_an_address_asks_so_often(park, served) -> None:
     await park.connect(port)
 
 
+async def test_health_checks_use_up_no_questions(served) -> None:
+    """Behind a proxy they come from the same address as everybody."""
+    for _ in range(QUESTIONS_PER_MINUTE):
+        _, writer = await _connect(served[0])
+        writer.close()
+        await writer.wait_closed()
+    assert (await ask_as_guest("127.0.0.1", served[0], b"ab"))[0] == b"ba"
+
+
 async def test_a_home_that_hangs_after_the_handshake_costs_no_more_than_the_timeout(federation, monkeypatch) -> None:
     """It does not answer the closing words of TLS either, for which the event loop would wait half a minute."""
     monkeypatch.setattr(guests, "ANSWER_SECONDS", 0.05)

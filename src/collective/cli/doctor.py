@@ -21,7 +21,7 @@ from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
 from collective.net.host_names import UNKNOWN_NAME
 from collective.net.port_mapping.public import BEHIND_ANOTHER
-from collective.net.tls import NO_DNS_ANSWER, STALL_HINT, STALLS
+from collective.net.tls import NO_DNS_ANSWER, PROXY_HINT, STALL_HINT, STALLS
 from collective.wire import control_pb2, feed_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
@@ -70,7 +70,7 @@ def _run_checks(home: Home) -> list[Check]:
     network = [
         *_router(reach),
         *_ports(reach, paths, any_peers=bool(document["peers"])),
-        *_other_ports(reach, home.listening() if document["peers"] else ()),
+        *([*_other_ports(reach, home.listening() if document["peers"] else ())] or _public_addresses(reach)),
     ]
     is_shut_out = any(finding["kind"] in SHUT_OUT for finding in document["findings"])  # no open port mends that
     return [
@@ -144,6 +144,7 @@ def _ports(
         yield Check("ports", "warning", what, f"If they are running in other networks: {LET_SOMEBODY_IN}")
     else:
         mend = f"Are they running, and does that address lead here? {NEW_ADDRESS}"
+        mend += f" If so, {PROXY_HINT}."
         mend += f" If the only home with an open port is gone: {LET_SOMEBODY_IN}"
         yield Check("ports", "warning", f"no other home is there to try them{_own_addresses(reach)}", mend)
 
@@ -161,6 +162,15 @@ def _other_ports(reach: control_pb2.CheckReachReply, listening: Sequence[feed_pb
                 message = f"no other home reaches {place}, and this home listens on port {port}"
                 mend = f"unless port {published} is forwarded to {port}, correct `network.endpoints` or --listen"
                 yield Check("endpoint", "warning", message, mend)
+
+
+def _public_addresses(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
+    """A `direct` address at which nobody reaches this home. Members manage without it; invites name no other."""
+    places = [place for answer in reach.answers for place in answer.places]
+    if all(place.calls_reason for place in places) and not (reach.router_asked and reach.router_problem):
+        for address in dict.fromkeys(place.endpoint.grpc for place in places if place.endpoint.type == "direct"):
+            mend = "check its port forward or tunnel, or remove it from `network.endpoints`: invites name it"
+            yield Check("endpoint", "warning", f"no other home reaches the public address {address}", mend)
 
 
 def _failed_dials(paths: control_pb2.ShowPathsReply) -> Iterator[Check]:

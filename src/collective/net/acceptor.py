@@ -15,7 +15,7 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
@@ -24,6 +24,8 @@ from collective.net.listeners import accept_from, open_listeners, until_readable
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
 GREETINGS_OF_ONE_NETWORK = 128  # enough for ten homes behind one address that all restart
+PEEKED_BYTES = 6
+PROXY_HEADERS = (b"PROXY ", b"\r\n\r\n\0\r")  # how its versions 1 and 2 begin
 
 Greet = Callable[[socket.socket, str], Awaitable[None]]
 """(connection whose first byte is here, address that it comes from): returns when the caller is known.
@@ -102,9 +104,11 @@ class Acceptor:
         try:
             async with asyncio.timeout(self._seconds):
                 await until_readable(arrived)
-                if not arrived.recv(1, socket.MSG_PEEK):  # a port probe
+                if not (first := arrived.recv(PEEKED_BYTES, socket.MSG_PEEK)):  # a port probe
                     arrived.close()
                     return
+                if first in PROXY_HEADERS:
+                    raise Refused("it begins with the PROXY protocol: switch that off in the proxy")
                 await self._greet(arrived, address)
         except ConnectionError:  # normal for a caller that has reached this home at another address
             arrived.close()

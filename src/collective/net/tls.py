@@ -34,6 +34,7 @@ OP_PRIORITIZE_CHACHA = 1 << 21  # of OpenSSL, without a name in Python: a client
 NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
 NOT_TLS = ("wrong version number", "record layer failure")  # the second since OpenSSL 3.2
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
+PROXY_HINT = "a proxy in front of a home must pass on all TCP unchanged: no HTTPS, no PROXY protocol, no filter by SNI"
 MOVED_HINT = "check the address and port, and that dynamic DNS has the present address of that home"
 NO_DNS_ANSWER = "cannot be looked up: DNS gives no answer"
 STALLS = "accepts the connection, but did not answer in time"

@@ -29,7 +29,7 @@ from collective.net.endpoints import join_host_port
 from collective.net.host_names import HOST_NAMES
 from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
-from collective.net.tls import Chain, dns_silence, handshake_error, peer_chain, stalled_handshake
+from collective.net.tls import PROXY_HINT, Chain, dns_silence, handshake_error, peer_chain, stalled_handshake
 
 MAX_QUESTION_BYTES = 16 << 10
 MAX_ANSWER_BYTES = 16 << 20
@@ -60,9 +60,8 @@ class GuestService:
     def take(self, transport: asyncio.Transport) -> None:
         """Serve a connection whose handshake is done, or cut it when there are too many."""
         address = network_of(str((transport.get_extra_info("peername") or ("",))[0]))
-        reason = self._refusal(address)
-        if reason:
-            self._observer.warning("guest.refused", reason=reason, address=address)
+        if len(self.open) >= MAX_CONNECTIONS or list(self.open.values()).count(address) >= MAX_CONNECTIONS_PER_ADDRESS:
+            self._observer.warning("guest.refused", reason="too many connections", address=address)
             transport.abort()
             return
         self.open[transport] = address
@@ -72,18 +71,18 @@ class GuestService:
         """End what is being answered."""
         await self.tasks.cancel()
 
-    def _refusal(self, address: str) -> str:
-        """Why one more question from there is not taken; "" when it is."""
+    def admits_question(self, transport: asyncio.Transport) -> bool:
+        """Count a question. A proxy's health checks ask none, and come from the same address as its callers."""
+        address = self.open[transport]
         minute = int(self._clock.monotonic() // 60)
         if minute != self._minute or len(self._asked) > MAX_COUNTED_ADDRESSES:
             self._minute = minute
             self._asked.clear()
         self._asked[address] += 1
         if self._asked[address] > QUESTIONS_PER_MINUTE:
-            return "too many questions from there"
-        if len(self.open) >= MAX_CONNECTIONS or list(self.open.values()).count(address) >= MAX_CONNECTIONS_PER_ADDRESS:
-            return "too many connections"
-        return ""
+            self._observer.warning("guest.refused", reason="too many questions from there", address=address)
+            return False
+        return True
 
     async def reply(self, transport: asyncio.Transport, question: bytes) -> None:
         answer = await self._answer(question)
@@ -109,6 +108,9 @@ class _GuestConnection(asyncio.Protocol):
         if length > MAX_QUESTION_BYTES or len(self._received) > LENGTH.size + length:
             self._transport.abort()
         elif len(self._received) == LENGTH.size + length:
+            if not self._service.admits_question(self._transport):
+                self._transport.abort()
+                return
             self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, self._transport.abort)
             self._service.tasks.start(self._service.reply(self._transport, bytes(self._received[LENGTH.size :])))
@@ -172,12 +174,12 @@ class _Connection:
                 self.writer.write(LENGTH.pack(len(question)) + question)
                 (length,) = LENGTH.unpack(await self.reader.readexactly(LENGTH.size))
                 if length > MAX_ANSWER_BYTES:
-                    raise Corrupt(f"{who} does not answer as a coordinator does")
+                    raise Corrupt(f"{who} does not answer as a coordinator does", PROXY_HINT)
                 return await self.reader.readexactly(length)
         except asyncio.IncompleteReadError as error:
             raise Unreachable(
                 f"{who} closed the connection",
-                "name its data port, usually 8002; or it was asked too often: try again in a minute",
+                f"name its data port, usually 8002; or it was asked too often: try again in a minute; {PROXY_HINT}",
             ) from error
         except OSError as error:
             raise handshake_error(error, who) from error
@@ -208,7 +210,10 @@ async def _connect(host: str, port: int) -> _Connection:
             attempts, on_timeout = [partial(connect, one) for one in await HOST_NAMES.addresses(host)], None
             reader, writer = await first_to_succeed(attempts, lambda late: late[1].transport.abort())
     except OSError as error:
-        raise on_timeout if on_timeout and isinstance(error, TimeoutError) else handshake_error(error, who) from error
+        failure = on_timeout if on_timeout and isinstance(error, TimeoutError) else handshake_error(error, who)
+        if isinstance(error, ssl.SSLError | ConnectionResetError):  # something took the connection
+            failure.hint = failure.hint or f"check the address, and that a tunnel to it is up; {PROXY_HINT}"
+        raise failure from error
     with contextlib.suppress(Refused):
         if chain := peer_chain(writer.get_extra_info("ssl_object")):
             return _Connection((host, port), reader, writer, chain)

@@ -25,7 +25,9 @@ def greet(request: web.Request, token: str) -> web.Response | None:
     if not token or not _same(request.query.get("token", ""), token):
         return None
     answer = web.Response(status=303, headers={"Location": "./"})  # relative, as all links: a proxy may add a path
-    answer.set_cookie(_cookie_name(token), _cookie_value(token), max_age=COOKIE_SECONDS, httponly=True, samesite="Lax")
+    is_https = request.headers.get("X-Forwarded-Proto", "").lower() == "https"
+    name, value = _cookie_name(token), _cookie_value(token)
+    answer.set_cookie(name, value, max_age=COOKIE_SECONDS, httponly=True, samesite="Lax", secure=is_https or None)
     return answer
 
 
