@@ -169,7 +169,7 @@ async def test_a_node_starts_on_a_full_store(answers: type[Answers], node: Node)
     assert len(answers.deleted) == 1
 
 
-@pytest.mark.parametrize(("trouble", "remedy"), [("Garage's quota", "make room"), ("nginx's limit", "max_body_size")])
+@pytest.mark.parametrize(("trouble", "remedy"), [("Garage's quota", "trash empty"), ("nginx's limit", "max_body_size")])
 async def test_a_store_that_takes_only_small_objects_is_reported_until_it_takes_chunks(
     answers: type[Answers], node: Node, trouble: str, remedy: str
 ) -> None:

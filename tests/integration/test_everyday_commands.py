@@ -64,11 +64,16 @@ def test_what_a_converted_folder_leaves_in_the_old_trash(homes: tuple[Home, Home
     alice.ok("datastore", "create", "/media/tax", "--from-folder")
     assert "datastore rename /media/tax NEW_PATH" in alice.run("ls", "--at", before, "/media/tax").err
     alice.ok("rm", "/media/tax/removed")
-    alice.ok("trash", "empty", "/media/tax", "--yes")
+    assert "--versions gives those up too" in alice.ok("trash", "empty", "/media/tax", "--yes").err
+    alice.ok("trash", "empty", "/media/tax/removed", "--versions", "--yes")
     alice.ok("datastore", "rename", "/media/tax", "/private")
     assert alice.ok("ls", "--at", before, "/media/tax").out.split() == ["kept"]
-    assert "trash empty /media/tax --versions" in alice.ok("datastore", "revoke", "/private", BOB).err
-    alice.ok("trash", "empty", "/media/tax", "--versions", "--yes")
+    alice.ok("put", tmp_path / "removed", "/media/tax/other")
+    alice.ok("rm", "/media/tax/other")
+    alice.ok("datastore", "rename", "/media", "/family")
+    assert "trash empty /private --versions" in alice.ok("datastore", "revoke", "/private", BOB).err
+    alice.ok("trash", "empty", "/private", "--versions", "--yes")
+    assert [item["path"] for item in alice.ok("trash", "list", "--json").json["removed"]] == ["/family/tax/other"]
     alice.ok("datastore", "grant", "/private", "read", BOB)
     assert "trash" not in alice.ok("datastore", "revoke", "/private", BOB).err
 

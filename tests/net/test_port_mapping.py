@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import http.server
+import itertools
 import json
 import socket
 import struct
@@ -459,6 +460,37 @@ async def test_a_lost_port_is_asked_for_until_a_member_hears_of_the_new_one(upnp
     await ports._renew()
     assert ports.endpoints() == (await started()).endpoints() == (substitute if members else known)
     assert len(upnp_router.opened) == 3
+
+
+async def test_a_port_that_stays_lost_is_given_up(upnp_router, started) -> None:
+    """Invites name the substitute."""
+    await started()
+    upnp_router.opened[8001] = ("192.168.1.99", 8001, 0)
+    ports = await started()
+    substitute = ports.endpoints()
+    for _ in range(router_ports.REGAIN_ATTEMPTS + 1):
+        await ports._renew()
+    del upnp_router.opened[8001]
+    await ports._renew()
+    assert ports.endpoints() == substitute
+
+
+async def test_a_router_that_chooses_ports_itself_is_asked_once_for_the_old_ones(started, monkeypatch) -> None:
+    table, free = {}, itertools.count(40_000)
+
+    async def open_ports(gateway, wanted, lifetime, nonce):
+        for port in wanted:
+            table.setdefault(port, next(free)) if lifetime else table.pop(port)
+        return [OpenedPort(port, table.get(port, 0), OUTSIDE, lifetime) for port in wanted]
+
+    monkeypatch.setattr(router_ports, "open_ports", open_ports)
+    await started()
+    table.clear()
+    ports, seen = await started(), set()
+    for _ in range(4):
+        await ports._renew()
+        seen.add(ports.endpoints()[0].grpc)
+    assert len(seen) == 1
 
 
 async def test_the_port_of_the_node_is_optional(upnp_router, started, monkeypatch) -> None:

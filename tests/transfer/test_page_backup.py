@@ -316,6 +316,17 @@ async def test_segments_that_others_damaged_are_written_again(alice: Catalog, da
     assert stored(alice) == pages
 
 
+@pytest.mark.parametrize("listing", [OSError("refused"), [[]]], ids=["fails", "is outdated"])
+async def test_a_bad_hourly_listing_neither_stops_nor_repeats_the_backup(alice: Catalog, listing: object) -> None:
+    objects = Mock(wraps=(store := MemoryStore()))
+    backup = in_bucket(alice, objects)
+    await backup.tick(0.0)
+    objects.list.side_effect = listing
+    add(alice, 1)
+    await backup.tick(3600.0)
+    assert [found["path"].split("-")[1] for found in store.list().collect()] == ["00000000", "00000001"]
+
+
 async def test_a_bucket_gets_few_requests_and_objects(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PageBucket, "slack_bytes", 1000)
     objects = Mock(wraps=MemoryStore())

@@ -703,21 +703,20 @@ def test_pinned_files_do_not_hide_those_that_may_leave(world: World, monkeypatch
     assert [version for _, version, _ in found] == [newest]
 
 
-def test_an_overwritten_content_stays_while_a_file_has_its_chunks(world: World) -> None:
-    """As after `--from-folder`: its leaving would free nothing."""
+def test_what_a_conversion_removed_stays_while_the_new_datastore_has_its_chunks(world: World) -> None:
+    """Its leaving would free nothing."""
     alice, chunks = world.alice, [ChunkReference(os.urandom(32), 2 << 20)]
     (old,) = put_versions(alice, world.store, 1, [ALICE], chunks=chunks)
-    inode = alice.reader.tree.resolve(b"/media/" + old.hex().encode()).number
-    put_versions(alice, world.store, 1, [ALICE], inode=inode)
-
-    def may_leave() -> list[bytes]:
-        return [one for _, one, _ in overflow.longest_unopened(alice.writer, alice.reader.store(world.store))]
-
-    assert may_leave() == [old]
-    (twin,) = put_versions(alice, world.store, 1, [ALICE], chunks=chunks)
-    assert may_leave() == [twin]
-    overflow.leave(alice.writer, (world.store, twin), [BOB])
-    assert may_leave() == [old]
+    put_versions(
+        alice, world.store, 1, [ALICE], inode=alice.reader.tree.resolve(b"/media/" + old.hex().encode()).number
+    )
+    new = datastores.create_datastore(
+        alice.writer, b"/kids", feed_pb2.MEDIA, 1, {"made_from": f"{world.store.hex()} 2"}
+    )
+    (twin,) = put_versions(alice, new.feed_id, 1, [ALICE], chunks=chunks)
+    assert not list(overflow.longest_unopened(alice.writer, alice.reader.store(world.store)))
+    overflow.leave(alice.writer, (new.feed_id, twin), [BOB])
+    assert [row[1] for row in overflow.longest_unopened(alice.writer, alice.reader.store(world.store))] == [old]
 
 
 def test_files_with_the_same_chunks_leave_one_after_the_other(world: World) -> None:

@@ -23,7 +23,7 @@ from collective.catalog.holdings import has_stated_copies, has_versions, holds_c
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
 from collective.catalog.limits import change_limits, inherit_retention, limits_of
-from collective.catalog.models import MADE_AT, DataStore, Member, path_text
+from collective.catalog.models import DataStore, Member, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.state.validation import ID_BYTES, check_datastore_path, check_definition, check_grant
@@ -38,6 +38,7 @@ DEFAULT_REPLICAS = {feed_pb2.MEDIA: 2, feed_pb2.HYBRID: 2, feed_pb2.BACKUP: 3}
 ID_SALT_BYTES = 32
 FULL_SHARE = 0.95  # of a member's offered capacity: other hosts are chosen before it is completely full
 MIN_HOSTS = 2  # even without free space, so that metadata is as redundant as contents
+MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 
 
 def create_datastore(

@@ -19,7 +19,6 @@ from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
 from collective.wire import control_pb2, feed_pb2
 
-MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
 DAMAGED_ROW_HINT = (
     "look at the disk's health; then put the file again, or rebuild the database from friends' homes"

@@ -20,7 +20,7 @@ from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised, invites_of
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired, path_covers
-from collective.catalog.queries.past_tree import first_folders, has_history_below
+from collective.catalog.queries.former_folders import former_folder
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -130,14 +130,17 @@ class Revocation:
         for store in reader.datastores():
             if store.owner != self.owner or not any(path_covers(at, store.path) for at in paths):
                 continue
-            for above, rest in first_folders(reader, store):
-                readers = [one for one in subjects if reader.judge(left, one, feed_pb2.READ, above, now=now).allowed]
-                if readers and has_history_below(reader, above, rest):
-                    yield (
-                        f"{', '.join(member_identity(one.domain) for one in readers)} can still fetch the files that"
-                        f" {path_text(store.path)} was made of, from the trash of {path_text(above.path)}; to end that:"
-                        f" collective trash empty {quote(path_text(above.path + b'/' + rest))} --versions"
-                    )
+            if (old := former_folder(reader, store)) is None or old.store.is_deleted:
+                continue
+            readers = [one for one in subjects if reader.judge(left, one, feed_pb2.READ, old.store, now=now).allowed]
+            if readers and old.has_history(reader):
+                path = path_text(store.path)
+                yield (
+                    f"{', '.join(member_identity(one.domain) for one in readers)} can still fetch the files that"
+                    f" {path} was made of, from the trash of {path_text(old.store.path)}. This deletes them there, and"
+                    f" all earlier versions and removed files of {path}:"
+                    f" collective trash empty {quote(path)} --versions"
+                )
 
     def _side_effects(
         self, reader: Reader, withdrawn: Grants, left: Grants, lapsed: Grants, now: float

@@ -252,7 +252,8 @@ def _call_confirmed(
 
 
 def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
-    return [*limit_lines(info), *(f"{key}={value}" for key, value in sorted(info.metadata.items()))]
+    notes = (f"{key}={value}" for key, value in sorted(info.metadata.items()) if key != "made_from")  # an id
+    return [*limit_lines(info), *notes]
 
 
 def _one_line(info: control_pb2.DataStoreInfo) -> str:

@@ -170,6 +170,9 @@ def _public_addresses(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
     if all(place.calls_reason for place in places) and not (reach.router_asked and reach.router_problem):
         for address in dict.fromkeys(place.endpoint.grpc for place in places if place.endpoint.type == "direct"):
             mend = "check its port forward or tunnel, or remove it from `network.endpoints`: invites name it"
+            if reach.router_asked:
+                mend = "a router that has restarted is asked again within two minutes; if this stays, look at this"
+                mend += " machine's firewall, and at what `network.endpoints` names"
             yield Check("endpoint", "warning", f"no other home reaches the public address {address}", mend)
 
 

@@ -145,7 +145,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
             f"{done} {format_count(reply.contents, 'file')}: up to {format_size(reply.size_bytes)} come back at each"
             " home that holds them, within a day (`collective df`)"
         )
-    note(*reply.waits_for)
+    note(*reply.notes, *reply.waits_for)
     if reply.waits_for and not dry_run:
         raise Refused("nothing could be deleted now", "the notes say what it waits for; try again then")
 

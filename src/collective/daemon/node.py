@@ -222,9 +222,9 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
         raise Misconfigured(
             f"{node} has its chunks in {disk or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
-            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}; if the bucket was this node's before a"
-            " recovery, do that too, and keep the files stored since by starting the further node with"
-            f" --storage-path {shlex.quote(disk or 'FOLDER')}",
+            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}. If the bucket was this node's before a"
+            " recovery, remove that file as well. What was stored since lies on the disk alone: enrol a further node,"
+            f" and start it with --storage-path {shlex.quote(disk or 'FOLDER')}",
         )
     if not is_bucket and not exists(disk_note) and has_index(index):
         raise Misconfigured(

@@ -8,7 +8,8 @@ within two minutes. When the home disappears, the router closes them after a qua
 only for good: the home notes those (`Home.lasting_ports`), and closes at its next start what an earlier run left open.
 
 Members that cannot be dialled know this home by its external ports alone. So the home notes these too
-(`Home.external_ports`) and asks for them again. It settles for others once a member is connected to hear of them.
+(`Home.external_ports`) and asks for them again. It settles for others when a member is connected to hear of them,
+or when its own mappings for an earlier LAN address must have ended.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from collective.wire import feed_pb2
 LIFETIME_SECONDS = 900
 RENEW_SECONDS = 120.0  # or half of a shorter lifetime that the router grants
 MIN_RENEW_SECONDS = 5.0
+REGAIN_ATTEMPTS = 8  # at a renewal each: longer than a lifetime
 FIRST_PAUSE_SECONDS = 15.0  # after a power cut the router may start later than this machine
 LAST_PAUSE_SECONDS = 1800.0  # between questions to a router that has never opened a port
 UPNP_SECONDS = 20.0  # for its search, and some ten questions to a slow router
@@ -63,6 +65,7 @@ class RouterPorts:
     _by_upnp: set[Gateway] = field(default_factory=set)
     _permanent: dict[Gateway, dict[int, int]] = field(default_factory=dict)
     _published: dict[str, dict[int, int]] = field(default_factory=dict)  # by router: the ports that members know
+    _regain_attempts: int = 0
     _seen: dict[str, str] = field(default_factory=dict)
     _reported: list[feed_pb2.Endpoint] = field(default_factory=list)
     _renew_now: asyncio.Event = field(default_factory=asyncio.Event)
@@ -147,14 +150,19 @@ class RouterPorts:
         """Open or renew the ports that members know, else substitutes. Raises: as `_ask`."""
         published = self._published.get(gateway.address, {})
         current = self._permanent.get(gateway, {}) | _external(self._opened.get(gateway, ()))
-        if any(self.connected()):
-            published = published | current
-        elif substitutes := {port: outer for port, outer in current.items() if published.get(port) != outer}:
+        substitutes = {port: outer for port, outer in current.items() if published.get(port) != outer}
+        if not substitutes or any(self.connected()) or self._regain_attempts >= REGAIN_ATTEMPTS:
+            published, substitutes, self._regain_attempts = published | current, {}, 0
+        else:
+            self._regain_attempts += 1
             await self._ask(gateway, substitutes, 0)  # else a router answers with the mapping that it has
         wanted = {port: published.get(port, port) for port in self.ports}
         self._opened[gateway] = opened = await self._ask(gateway, wanted, LIFETIME_SECONDS)
         self._remember(gateway, opened)
-        published = _external(opened) | published
+        given = _external(opened)
+        if any(given.get(port) not in (outer, wanted.get(port)) for port, outer in substitutes.items()):
+            published = given  # this router chooses anew each time
+        published = given | published
         if published != self._published.get(gateway.address):
             self._published[gateway.address] = published
             self.notes.save_external_ports(self._published)

@@ -2602,6 +2602,7 @@ class EmptyTrashReply(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     UP_TO_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     contents: _builtins.int
     size_bytes: _builtins.int
     """that no file and no kept content needs any more"""
@@ -2613,6 +2614,8 @@ class EmptyTrashReply(_message.Message):
     def up_to(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.FeedHead]:
         """what ended after these entries is left alone"""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -2620,10 +2623,11 @@ class EmptyTrashReply(_message.Message):
         size_bytes: _builtins.int = ...,
         waits_for: _abc.Iterable[_builtins.str] | None = ...,
         up_to: _abc.Iterable[_feed_pb2.FeedHead] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "size_bytes", b"size_bytes", "up_to", b"up_to", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "notes", b"notes", "size_bytes", b"size_bytes", "up_to", b"up_to", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

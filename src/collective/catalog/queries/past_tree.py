@@ -11,20 +11,11 @@ import builtins
 import json
 import math
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from shlex import quote
 
-from collective.catalog.models import (
-    MADE_AT,
-    DataStore,
-    Inline,
-    Node,
-    VersionReference,
-    content_in,
-    earlier_content,
-    path_text,
-)
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, earlier_content, path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CommittedTree
 from collective.catalog.queries.feed_times import place_to_show
@@ -416,45 +407,23 @@ def removed_backups(reader: Reader, store: DataStore, names: Sequence[bytes]) ->
     return {one for one in found if not had_children(reader, store, one)}
 
 
-def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[int]:
-    """All inodes that are at a path of a DataStore, or were removed from there; also inside removed folders."""
-    found = {ROOT_NUMBER}
+def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes], top: int = ROOT_NUMBER) -> set[int]:
+    """All inodes that are at a path below the folder `top`, or were removed from there; also inside removed folders."""
+    found = {top}
     for name in names:
         found = set(inodes_named(reader, store, found, name))
     return found
 
 
-def former_folders(reader: Reader, path: bytes, store: DataStore) -> Iterator[tuple[DataStore, bytes]]:
-    """The DataStores above `store`, of the same owner, that had a path before it covered it (`--from-folder`), each
-    with the rest of that path. They keep what was there as removed."""
-    for above in reader.datastores():
-        rest = path[len(above.path) :].strip(b"/")
-        is_above = above.owner == store.owner and above.feed_id != store.feed_id and path_covers(above.path, path)
-        if is_above and rest and above.readable and inodes_at(reader, above, rest.split(b"/")):
-            yield above, rest
-
-
-def first_folders(reader: Reader, store: DataStore) -> Iterator[tuple[DataStore, bytes]]:
-    """`former_folders` at the path where a DataStore was made."""
-    return former_folders(reader, store.metadata.get(MADE_AT, "").encode() or store.path, store)
-
-
-def has_history_below(reader: Reader, store: DataStore, path: bytes) -> bool:
-    """Whether a removed or overwritten content is kept at or below a path inside a DataStore."""
-    return reader.database.has(
-        f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT 1 FROM below"
-        " CROSS JOIN history h ON h.store = ?1 AND h.inode = n AND h.size_bytes LIMIT 1",
-        store.store_number,
-        json.dumps(sorted(inodes_at(reader, store, path.split(b"/")))),
-    )
-
-
 def former_folder_hint(reader: Reader, store: DataStore, rest: bytes) -> str:
-    """How to reach what was at a path in a DataStore before that was made; "" if nothing was."""
-    for above, _ in former_folders(reader, (store.path + b"/" + rest).rstrip(b"/"), store):
-        who = "" if store.owner == reader.own_domain else "have its owner "
-        return (
-            f"the DataStore {path_text(above.path)} had that path before. To restore from it, {who}move this one aside"
-            f" meanwhile: collective datastore rename {quote(path_text(store.path))} NEW_PATH"
-        )
+    """How to reach what a DataStore above this one had at a path inside it; "" if none had anything."""
+    path = (store.path + b"/" + rest).rstrip(b"/")
+    for above in reader.datastores():
+        is_above = above.owner == store.owner and above.path != store.path and path_covers(above.path, store.path)
+        if is_above and inodes_at(reader, above, path[len(above.path) :].strip(b"/").split(b"/")):
+            who = "" if store.owner == reader.own_domain else "have its owner "
+            return (
+                f"the DataStore {path_text(above.path)} had that path before. To restore from it, {who}move this one"
+                f" aside meanwhile: collective datastore rename {quote(path_text(store.path))} NEW_PATH"
+            )
     return ""

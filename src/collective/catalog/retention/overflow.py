@@ -8,15 +8,15 @@ A file counts as opened when programs read it through this home's mounts, or whe
 
 from __future__ import annotations
 
-import json
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from itertools import islice
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.models import DataStore
+from collective.catalog.queries.former_folders import former_folder
 from collective.catalog.retention.pins import is_pinned
 from collective.core.sizes import MIB
 from collective.wire import feed_pb2
@@ -25,7 +25,9 @@ OVERFLOW = "overflow"  # in a DataStore's metadata: "yes"
 LEAST_BYTES = MIB  # smaller files free little space, and media servers read them most
 MOST_OPENED = 10_000  # that are remembered; the others count as opened when they were changed
 LOOKED_AT_ONCE = 1024
+MOST_COMPARED = 16  # versions of one size; more are parts of an archive, and no duplicates
 _OPENED = "opened "  # then the store's number and the inode's, in `meta`; the value is when (seconds since 1970)
+_Row = tuple[float, bytes, int]
 
 
 class OverflowTotals(NamedTuple):
@@ -50,15 +52,13 @@ def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
         database.trim_meta(_OPENED, MOST_OPENED)
 
 
-def longest_unopened(
-    writer: FeedWriter, store: DataStore, limit: int | None = LOOKED_AT_ONCE
-) -> Iterator[tuple[float, bytes, int]]:
+def longest_unopened(writer: FeedWriter, store: DataStore, limit: int | None = LOOKED_AT_ONCE) -> Iterator[_Row]:
     """(when it was opened, version id, plain bytes) of the versions that may leave this home. Removed, overwritten and
     unreadable ones come first, then the least recently opened. `limit` None: all. Reads every version: not for event
     loops.
 
-    Versions with the same chunks free nothing one by one. They follow each other, as opened with the last of them; a
-    removed or overwritten one is left out while a file that is placed here has its chunks."""
+    Versions with the same chunks free space only when all have left. So with a `limit` they come together, and the
+    latest opening counts for all. What `--from-folder` removed is left out while the new DataStore has it here."""
     rows = writer.database.rows(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"
@@ -70,30 +70,42 @@ def longest_unopened(
         store.store_number,
         LEAST_BYTES,
     )
-    in_use = _chunk_lists_in_use(writer, {size_bytes for opened, _, size_bytes in rows if not opened})
-    sizes, alike = Counter(size_bytes for _, _, size_bytes in rows), dict[object, list[tuple[float, bytes, int]]]()
-    for opened, version_id, size_bytes in rows:
-        may_share = sizes[size_bytes] > 1 or (in_use and not opened)
-        key = _chunk_list(writer.reader.layout(store.feed_id, version_id)) if may_share else version_id
-        if opened or key not in in_use:
-            alike.setdefault(key, []).append((opened, version_id, size_bytes))
-    groups = sorted(alike.values(), key=lambda group: group[-1][0])
-    free = (group for group in groups if not any(is_pinned(writer, version_id) for _, version_id, _ in group))
-    return islice(((group[-1][0], *row[1:]) for group in free for row in group), limit)
+    converted = _converted_chunk_lists(writer, store) if rows and not rows[0][0] else set()
+
+    @cache
+    def chunks(version_id: bytes) -> int:
+        return _chunk_list(writer.reader.layout(store.feed_id, version_id))
+
+    free = (row for row in rows if row[0] or not converted or chunks(row[1]) not in converted)
+    leading = list(islice((row for row in free if not is_pinned(writer, row[1])), limit))
+    if limit is None:
+        return iter(leading)
+    same_size: dict[int, list[_Row]] = {size_bytes: [] for _, _, size_bytes in leading}
+    for row in rows:
+        if (alike := same_size.get(row[2])) is not None and len(alike) <= MOST_COMPARED:
+            alike.append(row)
+    groups: dict[bytes, list[_Row]] = {}  # by the first version
+    for row in leading:
+        alike = same_size[row[2]]
+        group = [one for one in alike if chunks(one[1]) == chunks(row[1])] if 1 < len(alike) <= MOST_COMPARED else [row]
+        if not any(is_pinned(writer, one[1]) for one in group if one is not row):
+            groups[group[0][1]] = group
+    ordered = sorted(groups.values(), key=lambda group: group[-1][0])
+    return ((group[-1][0], *row[1:]) for group in ordered for row in group)
 
 
-def _chunk_lists_in_use(writer: FeedWriter, sizes: Set[int]) -> set[int]:
-    """Of the files in own DataStores that are placed here and have one of these sizes."""
-    if not sizes:
-        return set()
-    layouts = writer.database.column(
-        "SELECT v.layout FROM datastores d CROSS JOIN versions v ON v.feed_id = d.feed_id WHERE d.owner = ?1"
-        f" AND NOT v.released AND v.size_bytes IN (SELECT value FROM json_each(?2)) AND {PLACED_HERE}"
-        " AND EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id)",
-        writer.own_domain,
-        json.dumps(sorted(sizes)),
+def _converted_chunk_lists(writer: FeedWriter, store: DataStore) -> set[int]:
+    """Of the files that are placed here in the DataStores that were made from this one's folders."""
+    query = (
+        "SELECT v.layout FROM versions v WHERE v.feed_id = ?2 AND NOT v.released AND v.size_bytes >= ?3"
+        f" AND {PLACED_HERE} AND EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id)"
     )
-    return {_chunk_list(writer.database.decode(feed_pb2.Layout, layout)) for layout in layouts}
+    return {
+        _chunk_list(writer.database.decode(feed_pb2.Layout, layout))
+        for new in writer.reader.own_datastores()
+        if (old := former_folder(writer.reader, new)) and old.store.feed_id == store.feed_id
+        for layout in writer.database.column(query, writer.own_domain, new.feed_id, LEAST_BYTES)
+    }
 
 
 def _chunk_list(layout: feed_pb2.Layout) -> int:

@@ -31,6 +31,7 @@ from collective.catalog.tree.inode_tables import (
     is_removed_folder,
     was_file,
 )
+from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
@@ -187,15 +188,17 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int | None, i
     return [(time, size) for time, size in zip([*times, None], [*sizes, kept_bytes], strict=True) if size]
 
 
-def inodes_below(writer: FeedWriter, store: DataStore, path: bytes, *, with_backups: bool = False) -> list[int]:
-    """Whatever stands or stood at a path of a DataStore (b"": its top) and below. `with_backups`: also the removed
-    backup files that count as its versions. Not for event loops."""
+def inodes_below(
+    writer: FeedWriter, store: DataStore, path: bytes, *, with_backups: bool = False, top: int = ROOT_NUMBER
+) -> list[int]:
+    """Whatever stands or stood at a path inside the folder `top` (b"": that itself) and below. `with_backups`: also
+    the removed backup files that count as its versions. Not for event loops."""
     names = [*filter(None, path.split(b"/"))]
-    backups = removed_backups(writer.reader, store, names) if with_backups else ()
+    backups = removed_backups(writer.reader, store, names) if with_backups and top == ROOT_NUMBER else ()
     below = writer.database.column(
         f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT n FROM below",
         store.store_number,
-        json.dumps(sorted(inodes_at(writer.reader, store, names))),
+        json.dumps(sorted(inodes_at(writer.reader, store, names, top))),
     )
     return [*below, *backups]
 

@@ -13,11 +13,11 @@ from collective.admission.key_backup import backed_up_keys, is_of, is_recovered_
 from collective.admission.machines import machine_keys
 from collective.admission.member_keys import check_keys, find_key_damage
 from collective.catalog import datastores, holdings, maintenance
+from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.rollback_check import is_only_moved
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import free_bytes_to_publish, hosted_here
 from collective.catalog.key_backups import key_backup
-from collective.catalog.models import MADE_AT
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.new_epochs import open_epochs

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
 
 from collective.catalog import DataStore
-from collective.catalog.models import MADE_AT, path_text
+from collective.catalog.datastores import MADE_AT
+from collective.catalog.models import path_text
 from collective.catalog.retention.overflow import overflows
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.context import HomeContext

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore
+from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.past_tree import PastTree, former_folders
+from collective.catalog.queries.former_folders import former_folder
+from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
+from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import NotFound, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.control import owner_named
@@ -19,6 +22,8 @@ from collective.transfer.api.listing import list_tree
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2
+
+_Place = tuple[DataStore, bytes, int]  # a path below the folder with that inode number
 
 
 @dataclass(frozen=True)
@@ -52,7 +57,16 @@ class TrashService:
         """
         reply = control_pb2.EmptyTrashReply()
         heads = {one.feed_id: one.head for one in request.up_to} or self.catalog.reader.heads()
-        for named, folder in self._named(request.path):
+        places = [(store, folder, ROOT_NUMBER) for store, folder in self._named(request.path)]
+        for store, folder, top in await asyncio.to_thread(self._former_folders, places):
+            if request.with_versions:  # they may be earlier versions of files that exist
+                places.append((store, folder, top))
+            else:
+                reply.notes.append(
+                    f"{path_text(store.path_before)} keeps files from the time before --from-folder, and their space"
+                    " stays used; --versions gives those up too"
+                )
+        for named, folder, top in places:
             store = self.catalog.reader.store(named.feed_id)  # as it is after those before it were emptied
             if store.owner != self.catalog.own_domain:
                 hint = "its owner decides how long earlier versions are kept"
@@ -63,7 +77,7 @@ class TrashService:
             last_seq = reply.up_to.add(feed_id=store.feed_id, head=heads.get(store.feed_id)).head.seq
             dry_run = request.dry_run or bool(waits_for)
             given_up = await self._release(
-                store, folder, last_seq, removed_only=not request.with_versions, dry_run=dry_run
+                store, folder, top, last_seq, removed_only=not request.with_versions, dry_run=dry_run
             )
             reply.contents += given_up.contents
             reply.size_bytes += given_up.size_bytes
@@ -71,15 +85,15 @@ class TrashService:
         return reply
 
     async def _release(
-        self, store: DataStore, folder: bytes, last_seq: int, *, removed_only: bool, dry_run: bool
+        self, store: DataStore, folder: bytes, top: int, last_seq: int, *, removed_only: bool, dry_run: bool
     ) -> release.GivenUp:
-        """`folder`: a file or folder in the DataStore, also one that is gone; b"": all of it. `removed_only`: not the
-        earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
+        """`folder`: a file or folder below the inode `top`, also one that is gone; b"": all of it. `removed_only`: not
+        the earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
         writer, store_id, inodes = self.catalog.writer, store.feed_id, None
-        if folder:
-            inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder, with_backups=not removed_only)
-        if inodes and removed_only:
-            inodes = await asyncio.to_thread(self._without_moved, store, folder, inodes)
+        if folder or top != ROOT_NUMBER:
+            inodes = await asyncio.to_thread(
+                release.inodes_below, writer, store, folder, with_backups=not removed_only, top=top
+            )
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         given_up = release.GivenUp()
@@ -90,18 +104,18 @@ class TrashService:
             self.deletion.soon()
         return given_up
 
-    def _without_moved(self, store: DataStore, folder: bytes, inodes: list[int]) -> list[int]:
-        """If the folder lies in another DataStore now: only the inodes whose paths that one lacks. The others are
-        earlier versions of files that exist."""
-        tree = self.catalog.reader.tree.committed()
-        if store.is_deleted or tree.datastore_at(store.path + b"/" + folder, store.owner)[0].feed_id == store.feed_id:
-            return inodes
-        paths = {one: b"/".join([store.path, *tree.last_names(store, one, {})]) for one in inodes}
-        return [one for one in inodes if self.catalog.reader.tree.find(paths[one], store.owner) is None]
+    def _former_folders(self, places: Sequence[_Place]) -> list[_Place]:
+        """The same places in the folders that their DataStores were made from, where something is still kept."""
+        reader, named = self.catalog.reader, {store.feed_id for store, _, _ in places}
+        return [
+            (old.store, folder, old.number)
+            for store, folder, _ in places
+            if (old := former_folder(reader, store)) and old.store.feed_id not in named
+            if not old.store.limits.append_only and old.has_history(reader, folder)
+        ]
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
-        """Own DataStores at and below a path, deleted ones too; and those that it lies in or lay in, with the rest of
-        the path.
+        """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
 
         Append-only ones are skipped, unless there is no other: then the caller reports why it cannot be emptied.
         """
@@ -113,10 +127,10 @@ class TrashService:
                 named.append((store, path[len(store.path_before) :].strip(b"/")))
         if not named and path == b"/":
             raise NotFound("no DataStore is yours", "each owner empties the trash of his own")
-        named = named or [self.catalog.reader.tree.datastore_at(path)]
+        if not named:
+            return [self.catalog.reader.tree.datastore_at(path)]
         with suppress(NotFound):
             above, rest = self.catalog.reader.tree.datastore_at(path)
-            if above.owner == self.catalog.own_domain and not above.limits.append_only:
-                more = [(above, rest), *former_folders(self.catalog.reader, path, above)]
-                named += [one for one in more if all(one[0].feed_id != store.feed_id for store, _ in named)]
+            if rest and above.owner == self.catalog.own_domain:
+                named.append((above, rest))
         return [(store, folder) for store, folder in named if not store.limits.append_only] or named[:1]

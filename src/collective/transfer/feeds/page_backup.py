@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import islice
 
@@ -26,7 +26,7 @@ from collective.core.tasks import finish, finish_in_thread
 from collective.transfer.feeds.page_stores import Batches, Generation, PageBucket, PageFile, record_of
 
 PAGES_AT_ONCE = 256  # 4.5 MiB at most
-LISTING_SECONDS = 3600.0  # between two looks at a bucket's segments, which others may delete
+CHECK_SECONDS = 3600.0  # between two looks at a bucket's segments, which others may delete
 
 
 @dataclass
@@ -47,22 +47,20 @@ class PageBackup:
             self._generation = replace(self._generation, limit_bytes=1)  # compact at the start, to repair damage
         self._is_recorded = False  # this process has written, and the database has its last write
         self._restored: set[str] = set()  # segments
-        self._listing_due = math.inf
+        self._checked_at = math.inf
         self._pause = Backoff(1.0, 600.0 if self.store.is_local else 60.0)
         self._compaction_pause = Backoff(8.0, 3600.0)
 
     async def tick(self, now: float) -> None:
         """Restore and append what is missing; `now` in monotonic seconds. Without new pages the disk may sleep."""
+        await self._check(now)
         is_due = self.failure or self._is_write_due(self._last_row()) or self._is_compaction_due(now)
-        if now < self._pause.until or not (is_due or now >= self._listing_due):
+        if now < self._pause.until or not is_due:
             return
         try:
             if not (await asyncio.to_thread(self.is_ours) if self.store.is_local else self.is_ours()):
                 return
-            unread = []
-            if self.store.is_local or not self.is_restored or now >= self._listing_due:
-                unread = await self._restore()
-                self._listing_due = math.inf if self.store.is_local else now + LISTING_SECONDS
+            unread = await self._restore() if self.store.is_local or not self.is_restored else []
             await self._catch_up()
             if unread:
                 raise unread.pop()
@@ -76,6 +74,16 @@ class PageBackup:
         self.failure = None
         if self._is_compaction_due(now):
             await self._compact(now)
+
+    async def _check(self, now: float) -> None:
+        """Begin a new generation if the bucket has lost a part of this one."""
+        self._checked_at = min(self._checked_at, now)
+        if isinstance(self.store, PageBucket) and now >= self._checked_at + CHECK_SECONDS and self.is_ours():
+            self._checked_at = now
+            with suppress(Unreachable):  # the node reports a store that fails
+                if await self.store.is_damaged():
+                    self.catalog.observer.warning("pages.damaged", store=self.store.name)
+                    self._generation, self._is_recorded = Generation(), False
 
     async def _restore(self) -> list[CollectiveError]:
         """Returns the errors of segments that the store did not give: they hold up neither others nor new pages."""

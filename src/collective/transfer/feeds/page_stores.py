@@ -159,6 +159,14 @@ class PageBucket:
         self._own = {one[0] for one in own if is_complete}
         return self._own, self._sizes.keys() - self._own
 
+    async def is_damaged(self) -> bool:
+        """Whether a segment of the own generation is gone, or has another size. A listing alone may be outdated."""
+        listed = await self._ask(lambda client, path: client.sizes(path), "pages")
+        for path in [path for path in self._own if listed.get(path) != self._sizes[path]]:
+            if await self._ask(lambda client, path: client.size_of(path), path) != self._sizes[path]:
+                return True
+        return False
+
     async def read(self, segment: str) -> Pages:
         content = await self._ask(lambda client, path: client.get(path), segment)
         if len(content) != self._sizes[segment]:

@@ -14,15 +14,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
+from copy import deepcopy
 from dataclasses import dataclass, field
 from shlex import quote
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import configure_datastore, grant_again
+from collective.catalog.datastores import MADE_AT, configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
-from collective.catalog.models import MADE_AT, path_text
+from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.former_folders import MADE_FROM
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
@@ -58,7 +60,8 @@ class FolderToDataStore:
         ended = ["the quota"] if old.limits.quota_bytes and not request.limits.HasField("quota_bytes") else []
         members = {*old.limits.member_quotas} - {*request.limits.member_quotas}
         ended += [f"the quota of {member_identity(domain)}" for domain in sorted(members)]
-        ended += [f"{key}={old.metadata[key]}" for key in sorted({*old.metadata} - {MADE_AT, *request.metadata})]
+        keys = {*old.metadata} - {MADE_AT, MADE_FROM, *request.metadata}
+        ended += [f"{key}={old.metadata[key]}" for key in sorted(keys)]
         source = path_text(old.path)
         return [f"not inherited from {source}: {', '.join(ended)}; see: collective datastore set"] if ended else []
 
@@ -132,7 +135,9 @@ class _Splitting:
             old, folder = _folder_at(self._writer, self._request.path)
             found = list(_below(self._writer.reader.tree, folder))
             self._check_closed(old, found)
-            new = configure_datastore(self._writer, self._request, in_place_of=old)
+            settings = deepcopy(self._request)
+            settings.metadata[MADE_FROM] = f"{old.feed_id.hex()} {folder.number}"
+            new = configure_datastore(self._writer, settings, in_place_of=old)
             self._fill(new, old, folder, found)
             self._remove(old, folder, found)
             self._move_grants(old, new)

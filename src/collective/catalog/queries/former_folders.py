@@ -1,0 +1,38 @@
+"""The folder that a DataStore was made from (`--from-folder`). The old DataStore keeps its files as removed ones."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import NamedTuple
+
+from collective.catalog.models import DataStore
+from collective.catalog.queries.past_tree import AND_BELOW, inodes_at
+from collective.catalog.queries.reader import Reader
+
+MADE_FROM = "made_from"  # in the new DataStore's metadata: the old one's id in hex, a space, the folder's inode number
+_MADE_FROM = re.compile("((?:[0-9a-f]{2})+) ([0-9]{1,12})")
+
+
+class FormerFolder(NamedTuple):
+    """A removed folder of `store`."""
+
+    store: DataStore
+    number: int
+
+    def has_history(self, reader: Reader, path: bytes = b"") -> bool:
+        """Whether a content is still kept at or below a path inside it."""
+        return reader.database.has(
+            f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT 1 FROM below"
+            " CROSS JOIN history h ON h.store = ?1 AND h.inode = n AND h.size_bytes LIMIT 1",
+            self.store.store_number,
+            json.dumps(sorted(inodes_at(reader, self.store, filter(None, path.split(b"/")), self.number))),
+        )
+
+
+def former_folder(reader: Reader, store: DataStore) -> FormerFolder | None:
+    """None also for an adopted DataStore, whose metadata name a folder of its earlier owner."""
+    if (found := _MADE_FROM.fullmatch(store.metadata.get(MADE_FROM, ""))) is None:
+        return None
+    old = reader.find_store(bytes.fromhex(found[1]))
+    return FormerFolder(old, int(found[2])) if old and old.owner == store.owner and old.readable else None
