@@ -25,6 +25,7 @@ def test_popular_files_are_kept_of_the_datastores_that_the_configuration_names()
 
     assert wanted(store(b"/media/films", "alice"))
     assert wanted(store(b"/cinema", "alice", made_at="/media/films"))
+    assert wanted(store(b"/cinema", "alice", made_at="/first", was_at="/media/films\n/third"))
     assert wanted(store(b"/shows", "bob"))
     assert not wanted(store(b"/shows", "carol"))
     assert not wanted(store(b"/photos", "alice"))

@@ -8,8 +8,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from support.homes import Federation, Home, is_shown, wait_for
 from support.poor_machine import check_mounting
+
+from collective.cli.main import collective
+from collective.daemon.commands import put
 
 pytestmark = pytest.mark.long
 
@@ -76,6 +80,36 @@ def test_what_a_converted_folder_leaves_in_the_old_trash(homes: tuple[Home, Home
     assert [item["path"] for item in alice.ok("trash", "list", "--json").json["removed"]] == ["/family/tax/other"]
     alice.ok("datastore", "grant", "/private", "read", BOB)
     assert "trash" not in alice.ok("datastore", "revoke", "/private", BOB).err
+
+
+def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_path: Path, monkeypatch) -> None:
+    """bob's own /media hides alice's until he renames it."""
+    alice, bob = homes
+    bob.ok("datastore", "create", "/media", "--yes")
+    for source in (sources := [tmp_path / "diary", tmp_path / "taxes"]):
+        source.write_text("private")
+    request, renamed = put._Put._request, []
+
+    def rename_first(*arguments):
+        renamed[:] = renamed or [bob.ok("datastore", "rename", "/media", "/mine")]
+        return request(*arguments)
+
+    monkeypatch.setattr(put._Put, "_request", rename_first)
+    assert CliRunner().invoke(collective, bob._words("put", "--move", *sources, "/media/")).exit_code
+    assert "/media now means the DataStore of alice" in renamed[0].err
+    assert all(source.exists() for source in sources)
+    assert alice.ok("ls", "/media").out.split() == bob.ok("ls", "/media").out.split() == ["film"]
+
+
+def test_an_invite_follows_its_datastore_and_is_named_below_it(homes: tuple[Home, Home]) -> None:
+    alice, _ = homes
+    alice.ok("datastore", "create", "/shared", "--append-only")
+    alice.ok("federation", "invite", "create", "--datastores", "/shared:read")
+    alice.ok("datastore", "rename", "/shared", "/guests")
+    assert "read in /guests" in alice.ok("federation", "invite", "list").out
+    notes = alice.ok("datastore", "create", "/guests/diary").err
+    assert "invite to /guests gets its rights in /guests/diary too" in notes
+    assert "it is not append-only" in notes
 
 
 def test_a_friend_pins_and_meets_a_quota(homes: tuple[Home, Home], tmp_path: Path) -> None:

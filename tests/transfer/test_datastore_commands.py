@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
@@ -17,6 +18,8 @@ from collective.catalog.retention import overflow, pins
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Full, NotFound, Refused
+from collective.daemon.config import DataStoreConfig
+from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.health.access_document import access_document
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
@@ -597,3 +600,13 @@ async def test_a_revocation_that_cannot_be_sent_says_so(members: World, monkeypa
     monkeypatch.setattr(commands.catalog.writer.heads_kept, "keep", Mock(side_effect=Full("the disk is full")))
     request = control_pb2.RevokeRightsRequest(path=b"/media", subject="bob@media.collective")
     assert "go by the old rights" in (await grants_of(commands).revoke(HERE, request)).notes[-1]
+
+
+async def test_a_configuration_may_name_any_of_the_former_paths(members: World) -> None:
+    catalog, paths = members.members["alice"].catalog, ["/one", "/two", "/three", "/four"]
+    await create(members, "alice", b"/one")
+    for old, new in itertools.pairwise(paths):
+        request = control_pb2.RenameDataStoreRequest(path=old.encode(), new_path=new.encode())
+        await service(members, "alice").rename_datastore(HERE, request)
+    configured = [DataStoreConfig(path=path) for path in (*paths, "/new")]
+    assert datastores_to_make(catalog.reader, configured) == configured[-1:]

@@ -92,9 +92,11 @@ class InviteCommands:
         now = self.catalog.clock.wall() * 1000
         found = reversed(invites_of(self.catalog.reader, self.catalog.own_domain))
         waiting = [(one.invite.id, domain) for one, domain in unconfirmed_members(self.catalog.reader)]
-        return admission_pb2.ListInvitesReply(
-            invites=[_info(one, now, [domain for id_, domain in waiting if id_ == one.invite.id]) for one in found]
-        )
+        infos = [_info(one, now, [domain for id_, domain in waiting if id_ == one.invite.id]) for one in found]
+        for grant in (grant for info in infos for grant in info.grants):
+            if store := self.catalog.reader.find_store(grant.feed_id):  # it may have been renamed
+                grant.path = store.path_before
+        return admission_pb2.ListInvitesReply(invites=infos)
 
     async def confirm(
         self, caller: Caller, request: admission_pb2.ConfirmMemberRequest

@@ -39,6 +39,8 @@ ID_SALT_BYTES = 32
 FULL_SHARE = 0.95  # of a member's offered capacity: other hosts are chosen before it is completely full
 MIN_HOSTS = 2  # even without free space, so that metadata is as redundant as contents
 MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
+WAS_AT = "was_at"  # likewise its last paths after that one, a line each
+MOST_FORMER_PATHS = 8
 
 
 def create_datastore(
@@ -142,12 +144,19 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         definition.path = new_path
         if MADE_AT not in definition.metadata:
             definition.metadata[MADE_AT] = path_text(path)
+        elif not store.is_deleted and path_text(path) not in (former := former_paths(store)):
+            definition.metadata[WAS_AT] = "\n".join([*former[1:], path_text(path)][-MOST_FORMER_PATHS:])
         moved = replace(store, path=new_path)
         _check_no_invite_leaks(writer, store, new_path)
         withdraw_orphaned_grants(writer)  # stale grants at the new path
         writer.publish(*grants_following(writer, store, moved), definition)
         withdraw_orphaned_grants(writer, were_moved=True)  # grants above the old path that covered no other DataStore
         return writer.reader.store(store.feed_id)
+
+
+def former_paths(store: DataStore) -> list[str]:
+    """Where it stood before it was renamed or deleted, the first path first."""
+    return [*filter(None, [store.metadata.get(MADE_AT, ""), *store.metadata.get(WAS_AT, "").split("\n")])]
 
 
 def _check_no_invite_leaks(writer: FeedWriter, store: DataStore, new_path: bytes) -> None:

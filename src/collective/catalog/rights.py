@@ -236,7 +236,10 @@ def _are_nested(one: bytes, other: bytes) -> bool:
 
 def _described(reader: Reader, grant: feed_pb2.Grant) -> str:
     rights = ", ".join(map(feed_pb2.Right.Name, grant.rights))
-    return f"{grant.subject} may {rights} in {path_text(_shown_path(reader, grant))}"
+    path, store = _shown_path(reader, grant), reader.find_store(grant.feed_id)
+    if store and path_covers(store.path, path):  # a deleted one stands at a hidden path
+        path = store.path_before + path[len(store.path) :]
+    return f"{grant.subject} may {rights} in {path_text(path)}"
 
 
 def _has_held(reader: Reader, store: DataStore, member: str) -> bool:

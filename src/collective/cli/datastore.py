@@ -252,7 +252,7 @@ def _call_confirmed(
 
 
 def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
-    notes = (f"{key}={value}" for key, value in sorted(info.metadata.items()) if key != "made_from")  # an id
+    notes = (f"{key}={value}" for key, value in sorted(info.metadata.items()) if key not in ("made_from", "was_at"))
     return [*limit_lines(info), *notes]
 
 

@@ -2134,6 +2134,7 @@ class CommitRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     CATCH_UP_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     PUT_FILE_FIELD_NUMBER: _builtins.int
     REMOVE_PATH_FIELD_NUMBER: _builtins.int
     MOVE_PATH_FIELD_NUMBER: _builtins.int
@@ -2146,6 +2147,8 @@ class CommitRequest(_message.Message):
     RESTORE_AT_FIELD_NUMBER: _builtins.int
     catch_up: _builtins.bool
     """of a put: files that are there already count only once this home has the owner's entries"""
+    store_id: _builtins.bytes
+    """if given, it is refused unless the path still lies in this DataStore"""
     @_builtins.property
     def id(self) -> _feed_pb2.OperationId:
         """repeating a request with the same id changes nothing"""
@@ -2177,6 +2180,7 @@ class CommitRequest(_message.Message):
         *,
         id: _feed_pb2.OperationId | None = ...,
         catch_up: _builtins.bool = ...,
+        store_id: _builtins.bytes = ...,
         put_file: Global___PutFile | None = ...,
         remove_path: Global___RemovePath | None = ...,
         move_path: Global___MovePath | None = ...,
@@ -2190,7 +2194,7 @@ class CommitRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_at", b"restore_at", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_at", b"restore_at", "restore_removed", b"restore_removed", "restore_version", b"restore_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "change", b"change", "check_removal", b"check_removal", "copy_path", b"copy_path", "id", b"id", "make_directory", b"make_directory", "move_path", b"move_path", "put_file", b"put_file", "put_many", b"put_many", "remove_path", b"remove_path", "restore_at", b"restore_at", "restore_removed", b"restore_removed", "restore_version", b"restore_version", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_file", "remove_path", "move_path", "make_directory", "copy_path", "restore_version", "put_many", "restore_removed", "check_removal", "restore_at"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015

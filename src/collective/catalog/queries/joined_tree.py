@@ -32,11 +32,13 @@ from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import NotFound, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
+
+MOVED = "what was stored so far stays in the first one; find it with `collective datastore list`, put the rest there"
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
@@ -268,6 +270,13 @@ class JoinedTree:
     def datastore_at(self, path: bytes, owner: str | None = None) -> tuple[DataStore, bytes]:
         """The DataStore a path lies in and the rest of the path (b"" for itself). Raises: NotFound."""
         return self.committed().datastore_at(path, owner)
+
+    def check_still_in(self, store_id: bytes, path: bytes, owner: str | None) -> None:
+        """Raises: Conflict if a path has left the DataStore in which a command began; another may have taken it."""
+        with suppress(NotFound):
+            if self.datastore_at(path, owner)[0].feed_id == store_id:
+                return
+        raise Conflict("the destination's DataStore has changed: one was renamed, made or deleted meanwhile", MOVED)
 
     def shown_path(self, store: DataStore) -> bytes:
         """Where a DataStore stands in the joined tree."""

@@ -81,6 +81,6 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
             yield handlers
 
 
-def new_commit(**change: Message) -> control_pb2.CommitRequest:
-    """A commit request with a fresh operation id, which makes it idempotent. The keyword names the request's field."""
+def new_commit(**change: Message | bytes) -> control_pb2.CommitRequest:
+    """A commit request with a fresh operation id, which makes it idempotent. Keywords name the request's fields."""
     return control_pb2.CommitRequest(id=feed_pb2.OperationId(random=new_operation_id()), **change)  # type: ignore[arg-type]

@@ -20,6 +20,7 @@ from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import path_text
+from collective.catalog.queries.joined_tree import MOVED
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
@@ -82,6 +83,7 @@ class PutOptions:
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
     removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
+    destinations: dict[bytes, bytes] = field(default_factory=dict)  # likewise: by DataStore, a path that lay in it
 
 
 @dataclass
@@ -201,7 +203,10 @@ async def put_path(
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_CommittedBatch] = []
+        for store_id, earlier in options.destinations.items():
+            side.reader.tree.check_still_in(store_id, earlier, owner or None)
         parts, existing = _by_datastore(side, files, owner)
+        options.destinations.update((store.feed_id, part[0].path) for store, part in parts)
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
             if options.exact and store.readable:
@@ -338,7 +343,7 @@ class _Put:
     async def _rename_aside(self, path: bytes) -> None:
         aside = conflict_path(path, self.side.reader.own_domain, self.side.fetcher.clock.wall())
         move = control_pb2.MovePath(source=path, destination=aside, owner=self.owner)
-        await self.control.call(new_commit(move_path=move), control_pb2.CommitReply)
+        await self.control.call(new_commit(store_id=self.store.feed_id, move_path=move), control_pb2.CommitReply)
         self.result.notes.append(f"{RENAMED_ASIDE}: {path_text(aside)}")
 
     async def run(self, files: Sequence[LocalFile]) -> list[_CommittedBatch]:
@@ -362,6 +367,7 @@ class _Put:
                     await committing  # a move needs extra space for one portion at most
                 elif committing is not None and has_quota and has_large:
                     await committing  # so that the quota refuses a file before its upload, not at its commit
+                self.side.reader.tree.check_still_in(self.store.feed_id, portion[0].path, self.owner or None)
                 ready = await self._upload(portion)
                 if committing is not None:
                     await committing
@@ -568,6 +574,8 @@ class _Put:
         try:
             reply = await self.control.call(request := self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
+            if error.hint == MOVED:
+                raise
             if error.hint == SEND_AGAIN and not is_sent_again:
                 await self._commit(await self._upload([one.file for one in ready]), is_sent_again=True)
             elif len(ready) > 1:
@@ -642,7 +650,7 @@ class _Put:
         return not chunks or await nodes_have(self.control, self.side, large[0].path, self.owner, chunks)
 
     def _request(self, ready: list[_UploadedFile]) -> control_pb2.CommitRequest:
-        request = new_commit()
+        request = new_commit(store_id=self.store.feed_id)
         if self.removal is not None:  # links and special files have no `expected_inode`, so they may exist already
             request.catch_up = any(
                 one.put.expected_inode or not (one.file.has_content or one.file.is_folder) for one in ready

@@ -13,11 +13,11 @@ from collective.admission.key_backup import backed_up_keys, is_of, is_recovered_
 from collective.admission.machines import machine_keys
 from collective.admission.member_keys import check_keys, find_key_damage
 from collective.catalog import datastores, holdings, maintenance
-from collective.catalog.datastores import MADE_AT
+from collective.catalog.datastores import former_paths
 from collective.catalog.feeds.rollback_check import is_only_moved
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import free_bytes_to_publish, hosted_here
-from collective.catalog.key_backups import key_backup
+from collective.catalog.key_backups import key_backup, predecessors
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.new_epochs import open_epochs
@@ -283,9 +283,11 @@ def _takes_chunks(status: lane_pb2.NodeStatusReply) -> bool:
 
 
 def datastores_to_make(reader: Reader, configured: Iterable[DataStoreConfig]) -> list[DataStoreConfig]:
-    """The configured DataStores of this home that do not exist, not even renamed."""
-    stores = reader.own_datastores()
-    existing = {store.path for store in stores} | {store.metadata.get(MADE_AT, "").encode() for store in stores}
+    """The configured DataStores of this home that do not exist, not even renamed, or at a stolen home that this one
+    succeeds."""
+    owners = {reader.own_domain, *predecessors(reader)}
+    stores = [store for store in reader.datastores() if store.owner in owners]
+    existing = {store.path for store in stores} | {path.encode() for store in stores for path in former_paths(store)}
     return [
         wanted
         for wanted in configured

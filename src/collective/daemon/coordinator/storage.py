@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
 
 from collective.catalog import DataStore
-from collective.catalog.datastores import MADE_AT
+from collective.catalog.datastores import former_paths
 from collective.catalog.models import path_text
 from collective.catalog.retention.overflow import overflows
 from collective.daemon.config import DataStoreConfig
@@ -146,5 +146,5 @@ class Storage:
 
 def keeps_popular_files(configured: Iterable[DataStoreConfig], store: DataStore) -> bool:
     """Whether the configuration says so of a DataStore."""
-    paths = path_text(store.path), store.metadata.get(MADE_AT)  # it may have been renamed
+    paths = path_text(store.path), *former_paths(store)
     return any(one.cache_popular and one.path in paths and one.is_owned_by(store.owner) for one in configured)

@@ -7,7 +7,7 @@ member. Without a running coordinator the same handlers run in the command's own
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from shlex import quote
 
@@ -21,7 +21,7 @@ from collective.catalog.invites import is_promised
 from collective.catalog.key_backups import predecessors
 from collective.catalog.late_files import adopt_late_files, late_folder_name, own_outdated_adoption
 from collective.catalog.models import path_text
-from collective.catalog.permissions import has_expired, rights_text
+from collective.catalog.permissions import has_expired, path_covers, rights_text
 from collective.catalog.purge import queued_changes
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
@@ -80,6 +80,9 @@ class ControlService:
         info = await asyncio.to_thread(self.info, made)
         if existing is None:
             notes += self._grant_notes(before, made)
+            guarded = (one for one in live_datastores(self.catalog.writer) if one.limits.append_only)
+            if not made.limits.append_only and any(path_covers(one.path, made.path) for one in guarded):
+                notes.append("unlike the DataStore that it lies in, it is not append-only: add --append-only for that")
         return control_pb2.DataStoreReply(datastore=info, created=existing is None, notes=notes)
 
     async def list_datastores(
@@ -105,17 +108,17 @@ class ControlService:
             notes.extend(self._moved_aside(request.new_path))
             return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        before = self._active_grants()
+        before, in_place = self._active_grants(), self._at_own_paths()
         store = await self.catalog.change(rename)
-        notes += self._grant_notes(before, store)
+        notes += [*self._returned_notes(in_place), *self._grant_notes(before, store)]
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        before = self._active_grants()
+        before, in_place = self._active_grants(), self._at_own_paths()
         store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
-        notes = self._grant_notes(before, store)
+        notes = [*self._returned_notes(in_place), *self._grant_notes(before, store)]
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
         if queued := queued_changes(self.catalog.writer, store):
@@ -146,6 +149,16 @@ class ControlService:
         """The DataStores that this home shows at the paths that their owners gave them."""
         reader = self.catalog.reader
         return {store.feed_id for store in reader.datastores() if reader.tree.shown_path(store) == store.path}
+
+    def _returned_notes(self, in_place: set[bytes]) -> list[str]:
+        """Other members' DataStores that had given way to an own one, and have their paths again."""
+        returned = self._at_own_paths() - in_place
+        return [
+            f"{path_text(store.path)} now means the DataStore of {member_identity(store.owner)}: correct scripts that"
+            " write there"
+            for store in self.catalog.reader.datastores()
+            if store.feed_id in returned and store.owner != self.catalog.own_domain and not store.is_deleted
+        ]
 
     def _displaced_notes(self, in_place: set[bytes], new: DataStore) -> list[str]:
         """What an adoption has moved aside. `moved_aside` cannot foresee it: `new` takes the old one's precedence."""
@@ -254,7 +267,17 @@ class ControlService:
                 notes.append(f"{who} keeps {what} in {where}")
             elif store_id == store.feed_id and (store_id, id_) not in before:
                 notes.append(f"{who} may {what} here at once, by what was granted in {where}")
-        return list(dict.fromkeys(notes))
+        return list(dict.fromkeys([*notes, *self._invite_notes(store)]))
+
+    def _invite_notes(self, store: DataStore) -> Iterator[str]:
+        """An invite's rights will count in the DataStores below the one that it names."""
+        others = [one for one in live_datastores(self.catalog.writer) if one.feed_id != store.feed_id]
+        for outer, inner in [*((one, store) for one in others), *((store, one) for one in others)]:
+            if path_covers(outer.path, inner.path) and is_promised(self.catalog.writer, outer):
+                yield (
+                    f"who joins with an invite to {path_text(outer.path)} gets its rights in {path_text(inner.path)}"
+                    " too: collective federation invite list"
+                )
 
     def _grants(self, store: DataStore) -> list[feed_pb2.Grant]:
         """A DataStore's grants, except those that have expired or are to removed members: these have no effect."""

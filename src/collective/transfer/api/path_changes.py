@@ -397,6 +397,8 @@ class PathChangeService:
         asked = getattr(request, change)
         asked.owner = self._owner(asked.owner)
         path = asked.source if change in ("move_path", "copy_path") else asked.path
+        if request.store_id:
+            self.catalog.reader.tree.check_still_in(request.store_id, path, asked.owner or None)
         return self.catalog.reader.tree.datastore_at(path, asked.owner or None)
 
     def _changed_paths(self, request: control_pb2.CommitRequest, store: DataStore, source: bytes) -> list[bytes]:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from shlex import quote
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import MADE_AT, configure_datastore, grant_again
+from collective.catalog.datastores import MADE_AT, WAS_AT, configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import path_text
@@ -60,7 +60,7 @@ class FolderToDataStore:
         ended = ["the quota"] if old.limits.quota_bytes and not request.limits.HasField("quota_bytes") else []
         members = {*old.limits.member_quotas} - {*request.limits.member_quotas}
         ended += [f"the quota of {member_identity(domain)}" for domain in sorted(members)]
-        keys = {*old.metadata} - {MADE_AT, MADE_FROM, *request.metadata}
+        keys = {*old.metadata} - {MADE_AT, WAS_AT, MADE_FROM, *request.metadata}
         ended += [f"{key}={old.metadata[key]}" for key in sorted(keys)]
         source = path_text(old.path)
         return [f"not inherited from {source}: {', '.join(ended)}; see: collective datastore set"] if ended else []
