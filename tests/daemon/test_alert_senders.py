@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import CollectiveError, Misconfigured, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.alert_senders import AlertSender, alert_senders
 from collective.daemon.config import load_coordinator_config
@@ -175,6 +175,13 @@ def test_a_mail_arrives_encrypted_and_whole(receiver: Receiver, trusted: ssl.SSL
     assert mail["Bcc"] is None
     assert "[collective] x\\r\\nBcc:" in mail["Subject"]
     assert "QUIT cannot be read" in mail.get_content()
+
+
+@pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
+def test_a_user_without_a_password_file_is_told_so(receiver: Receiver) -> None:
+    (sender,) = alert_senders(email_to(receiver, user="alice"))
+    with pytest.raises(Misconfigured, match="no password_file"):
+        sender.check()
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "LOGIN"])

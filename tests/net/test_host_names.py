@@ -64,6 +64,16 @@ def test_the_last_answer_serves_unless_the_name_is_gone(dns, run):
         run(names.addresses(NAME))
 
 
+def test_a_filters_answer_is_neither_dialled_nor_kept(dns, run):
+    names = HostNames()
+    run(names.addresses(NAME))
+    dns.answer = ["0.0.0.0", "::"]
+    with pytest.raises(host_names.BlockedName):
+        run(names.addresses(NAME))
+    dns.answer = SERVER_FAILURE
+    assert run(names.addresses(NAME)) == [FOUR]
+
+
 def test_a_late_answer_serves_the_next_dial(dns, run):
     names = HostNames()
     run(names.addresses(NAME))

@@ -19,9 +19,9 @@ from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
 from collective.health.component_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
-from collective.net.host_names import UNKNOWN_NAME
+from collective.net.host_names import BLOCKED_NAME, UNKNOWN_NAME
 from collective.net.port_mapping.public import BEHIND_ANOTHER
-from collective.net.tls import NO_DNS_ANSWER, PROXY_HINT, STALL_HINT, STALLS
+from collective.net.tls import BLOCKED_HINT, NO_DNS_ANSWER, PROXY_HINT, STALL_HINT, STALLS
 from collective.wire import control_pb2, feed_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
@@ -180,6 +180,7 @@ def _failed_dials(paths: control_pb2.ShowPathsReply) -> Iterator[Check]:
     """Paths that fail for a known cause. Silent ones are usual: a friend's LAN address, for example."""
     dns = "check this machine's name server; else that member corrects its DNS record or `network.endpoints`"
     causes = {UNKNOWN_NAME: ("DNS", dns), NO_DNS_ANSWER: ("DNS", dns), STALLS: ("connection", STALL_HINT)}
+    causes[BLOCKED_NAME] = "DNS", BLOCKED_HINT
     for member in paths.members:
         for path, (cause, (name, mend)) in product(member.paths, causes.items()):
             if cause in path.reason:

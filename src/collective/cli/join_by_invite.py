@@ -32,6 +32,7 @@ from collective.identity.certificates import shown_fingerprint
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
 from collective.net.endpoints import DEFAULT_PORT, numeric_address, parse_host_port
 from collective.net.port_mapping.public import is_public
+from collective.net.tls import BLOCKED_HINT
 from collective.wire import admission_pb2
 
 
@@ -106,6 +107,8 @@ def find_code(keys: InviteKeys, places: Sequence[str], purpose: str, *, asks: bo
         if purpose == "component" or all(map(_is_near, places)):
             raise
         if (nearby := _look_up_nearby(keys)) is None:
+            if error.hint == BLOCKED_HINT:
+                raise
             hint = f"{(error.hint or NOBODY_REACHED).rstrip('.')}. {LET_SOMEBODY_IN} In the same house, add --via HOST."
             raise Unreachable(error.message, hint) from error
         code = nearby

@@ -28,9 +28,10 @@ from collective.net.endpoints import parse_host_port
 
 SMTP_HINTS: dict[type[Exception], str] = {
     smtplib.SMTPAuthenticationError: "check user and password_file; many providers want a password made for one app",
-    smtplib.SMTPNotSupportedError: "name a port with TLS and a login, usually 587 or 465",
+    smtplib.SMTPNotSupportedError: "name a port with TLS and a login, usually 587 or 465; write addresses in ASCII",
+    smtplib.SMTPServerDisconnected: 'if that port has TLS from the first byte, set "security": "tls"',
 }
-SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
+SMTP_AUTHENTICATED, SMTP_CONTINUE, SMTP_LOGIN_REQUIRED = 235, 334, 530
 
 
 class AlertSender(NamedTuple):
@@ -77,6 +78,7 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
     message["Auto-Submitted"] = "auto-generated"  # RFC 3834: no holiday program answers
     message.set_content(alert.text)
     host, port = parse_host_port(config.server)
+    host = host.removesuffix(".")  # no certificate names it with the dot
     trusted = ssl.create_default_context()
     try:
         if port == TLS_PORT or config.security == "tls":
@@ -92,7 +94,8 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
             with suppress(OSError):  # the server has accepted the mail, however it ends the session
                 server.quit()
     except smtplib.SMTPException as error:
-        hint = SMTP_HINTS.get(type(error), "")
+        needs_login = getattr(error, "smtp_code", 0) == SMTP_LOGIN_REQUIRED and not config.user
+        hint = "set user and password_file" if needs_login else SMTP_HINTS.get(type(error), "")
         raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:
         raise unreachable(config.server, error) from error

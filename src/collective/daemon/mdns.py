@@ -154,9 +154,9 @@ class LocalDiscovery:
         finally:
             zeroconf.async_remove_listener(answers)
         found = [place for place in answers.places if self._is_plausible(place[0])]
-        some = random.sample(found, min(len(found), MAX_PLACES))
-        some.sort(key=lambda place: not self._is_on_link(place[0]))
-        return [join_host_port(str(address), port) for address, port in some]
+        random.shuffle(found)
+        found.sort(key=lambda place: not self._is_on_link(place[0]))
+        return [join_host_port(str(address), port) for address, port in found[:MAX_PLACES]]
 
     def _is_plausible(self, address: Address) -> bool:
         """Only addresses of this network count: a forged answer must not send a home elsewhere, or to itself."""
@@ -188,12 +188,14 @@ class _Answers(RecordUpdateListener):
 
     def __init__(self, name: str, host: str) -> None:
         self._name, self._host = name.lower(), host.lower()
+        self._ports: list[int] = []  # of the last packet that had some
         self.places: list[tuple[Address, int]] = []
 
     def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
-        """One packet: one home's ports and addresses."""
+        """One packet: one home's ports and addresses. Avahi's reflector passes the addresses on in a later one."""
         said = [update.new for update in records]
         ports = [record.port for record in said if isinstance(record, DNSService) and record.key == self._name]
+        self._ports = ports = ports or self._ports
         hosts = [record for record in said if isinstance(record, DNSAddress) and record.key == self._host]
         for record in hosts[:MAX_ADDRESSES] if ports else ():
             place = ipaddress.ip_address(record.address), ports[0]

@@ -88,6 +88,8 @@ def call_web(url: str, headers: Mapping[str, str], document: object = None) -> W
 
 def read_secret(path: str) -> str:
     """The text in a file, in whatever encoding an editor saved it. Raises: Misconfigured."""
+    if not path:
+        raise Misconfigured("no password_file or token_file is named", "name a file that holds the secret alone")
     try:
         raw = Path(path).read_bytes()
         return raw.decode(json.detect_encoding(raw)).strip()

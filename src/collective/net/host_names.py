@@ -20,6 +20,7 @@ MAX_ADDRESSES = 16  # of one name; its name server may name thousands
 MAX_NAMES = 256
 ANY_PORT = 1
 UNKNOWN_NAME = "DNS does not know that name"
+BLOCKED_NAME = "DNS answers 0.0.0.0, as a filter such as Pi-hole does for a name that it blocks"
 
 Answers = Mapping[str, list[str]]
 _Key = tuple[asyncio.AbstractEventLoop, str]
@@ -27,6 +28,10 @@ _Key = tuple[asyncio.AbstractEventLoop, str]
 
 class NoIpv6Route(OSError):
     """A name has only IPv6 addresses, which this machine cannot reach."""
+
+
+class BlockedName(OSError):
+    """A name has only unspecified addresses, which would lead to this machine."""
 
 
 class HostNames:
@@ -65,7 +70,10 @@ class HostNames:
         by_family: dict[int, list[str]] = {}
         for family, *_, place in await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM):
             numeric = socket.getnameinfo(place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]  # with its zone
-            by_family.setdefault(family, []).append(numeric)
+            if numeric not in ("0.0.0.0", "::"):
+                by_family.setdefault(family, []).append(numeric)
+        if not by_family:
+            raise BlockedName
         found = [*filter(None, chain(*zip_longest(*by_family.values())))][:MAX_ADDRESSES]
         before, self._answers[host] = self._answers.get(host, []), found
         if set(before) != set(found):

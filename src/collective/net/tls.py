@@ -22,7 +22,7 @@ from collective.core.system_calls import memfd_create
 from collective.identity import Credentials, TrustStore
 from collective.identity.certificates import parse_certificate
 from collective.net.endpoints import join_host_port
-from collective.net.host_names import UNKNOWN_NAME, NoIpv6Route, is_unanswered
+from collective.net.host_names import BLOCKED_NAME, UNKNOWN_NAME, BlockedName, NoIpv6Route, is_unanswered
 from collective.net.processor import lacks_aes
 
 SO_MAX_PACING_RATE = 47  # Linux; Python has no name for it
@@ -36,6 +36,7 @@ NOT_TLS = ("wrong version number", "record layer failure")  # the second since O
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
 PROXY_HINT = "a proxy in front of a home must pass on all TCP unchanged: no HTTPS, no PROXY protocol, no filter by SNI"
 MOVED_HINT = "check the address and port, and that dynamic DNS has the present address of that home"
+BLOCKED_HINT = "allow that name in the filter of this machine's name server"
 NO_DNS_ANSWER = "cannot be looked up: DNS gives no answer"
 STALLS = "accepts the connection, but did not answer in time"
 STALL_HINT = "that machine hangs, or the line is very slow or loses packets"
@@ -206,6 +207,8 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
     if isinstance(error, NoIpv6Route):
         hint = "one of the two needs an address that the other can reach (the manual: Several paths to another home)"
         return Unreachable(f"{who} has only IPv6 addresses, and this machine has no IPv6 connection", hint)
+    if isinstance(error, BlockedName):
+        return Unreachable(f"{who} cannot be looked up: {BLOCKED_NAME}", BLOCKED_HINT)
     if is_unanswered(error):
         return dns_silence(who)
     if isinstance(error, socket.gaierror):

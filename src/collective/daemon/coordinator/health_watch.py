@@ -95,7 +95,8 @@ class AlertService:
         self._problems.pop(sender.name, None)
         if missed:
             what = f"alerts do not reach everybody ({sender.name}): {missed}"
-            mend = "correct the addresses; collective alerts test tries them"
+            mend = "correct the addresses; if the code is 4xx, as with greylisting, use a mail server that tries again"
+            mend += " itself, such as your provider's; collective alerts test tries them"
             self._problems[sender.name] = Finding("warning", what, mend, "alerts-missed", sender.name)
         self.observer.info("alerts.sent", to=sender.name, new=len(due.new), over=len(due.over), missed=missed)
         return True
