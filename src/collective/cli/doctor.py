@@ -143,8 +143,7 @@ def _ports(
         what = "no other home answers, and no home has published an address outside its own network"
         yield Check("ports", "warning", what, f"If they are running in other networks: {LET_SOMEBODY_IN}")
     else:
-        mend = f"Are they running, and does that address lead here? {NEW_ADDRESS}"
-        mend += f" If so, {PROXY_HINT}."
+        mend = f"Are they running, and does that address lead here ({PROXY_HINT})? {NEW_ADDRESS}"
         mend += f" If the only home with an open port is gone: {LET_SOMEBODY_IN}"
         yield Check("ports", "warning", f"no other home is there to try them{_own_addresses(reach)}", mend)
 

@@ -12,6 +12,7 @@ from collective.core.clock import Clock
 from collective.core.errors import FORWARDS_NOTHING, CollectiveError
 from collective.core.full_seconds import sleep_about
 from collective.net.calls import PING, REACH
+from collective.net.host_names import BLOCKED_NAME
 from collective.net.methods import Caller
 from collective.net.paths.choice import PathView
 from collective.net.paths.table import PathTable
@@ -151,6 +152,8 @@ class PathReportService:
                 await _open_and_close(self.dial, domain, place)
             except CollectiveError as error:
                 if FORWARDS_NOTHING in error.message:  # gRPC would see only a closed connection
+                    raise
+                if BLOCKED_NAME in error.message:  # gRPC would dial this machine
                     raise
                 await self.coordinators.call_at(domain, [grpc], PING, control_pb2.PingRequest(), MEASURE_SECONDS)
 
