@@ -85,7 +85,15 @@ async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: P
     side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
     control, removal = CoordinatorCalls(answer, Mock()), SourceRemoval(result.left_out)
     moving = put._Put(
-        control, side, Mock(readable=False), "", put.PutOptions(move=True), result, Progress(0, Mock()), removal, 0
+        control,
+        side,
+        Mock(readable=False, feed_id=STORE_ID),
+        "",
+        put.PutOptions(move=True),
+        result,
+        Progress(0, Mock()),
+        removal,
+        0,
     )
     try:
         await moving.run(list(read_tree(source, b"/media/poster", result.left_out, result.failures)))
@@ -136,7 +144,7 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
     control, advance = CoordinatorCalls(answer, Mock()), Mock()
     files = list(read_tree(source, b"/media/in", result.left_out, result.failures))
     try:
-        store, progress = Mock(readable=False), Progress(0, advance)
+        store, progress = Mock(readable=False, feed_id=STORE_ID), Progress(0, advance)
         await put._Put(control, side, store, "", put.PutOptions(), result, progress, None, 0).run(files)
     finally:
         await node.stop()
@@ -227,7 +235,8 @@ async def test_an_uploader_closes_while_its_uploads_fail(monkeypatch: pytest.Mon
 async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -> None:
     control, side, result = Mock(call=AsyncMock(side_effect=Full("quota"))), Mock(), put.PutResult()
     side.reader.tree.resolve.return_value.size_bytes = 0
-    putting = put._Put(control, side, Mock(), "", put.PutOptions(), result, Progress(0, Mock()), None, 0)
+    store = Mock(feed_id=STORE_ID)
+    putting = put._Put(control, side, store, "", put.PutOptions(), result, Progress(0, Mock()), None, 0)
     await putting._commit([put._UploadedFile(Mock(source="film", size_bytes=10**9), control_pb2.PutFile(), 0)])
     assert [name for name, _ in result.failures.errors] == ["film"]
     with pytest.raises(Full):

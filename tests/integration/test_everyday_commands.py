@@ -82,23 +82,34 @@ def test_what_a_converted_folder_leaves_in_the_old_trash(homes: tuple[Home, Home
     assert "trash" not in alice.ok("datastore", "revoke", "/private", BOB).err
 
 
-def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize(("place", "step"), [(put, "read_tree"), (put._Put, "_request")], ids=["scan", "commit"])
+def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_path, monkeypatch, place, step) -> None:
     """bob's own /media hides alice's until he renames it."""
     alice, bob = homes
     bob.ok("datastore", "create", "/media", "--yes")
     for source in (sources := [tmp_path / "diary", tmp_path / "taxes"]):
         source.write_text("private")
-    request, renamed = put._Put._request, []
+    request, renamed = getattr(place, step), []
 
     def rename_first(*arguments):
         renamed[:] = renamed or [bob.ok("datastore", "rename", "/media", "/mine")]
         return request(*arguments)
 
-    monkeypatch.setattr(put._Put, "_request", rename_first)
+    monkeypatch.setattr(place, step, rename_first)
     assert CliRunner().invoke(collective, bob._words("put", "--move", *sources, "/media/")).exit_code
     assert "/media now means the DataStore of alice" in renamed[0].err
     assert all(source.exists() for source in sources)
     assert alice.ok("ls", "/media").out.split() == bob.ok("ls", "/media").out.split() == ["film"]
+
+
+def test_a_folder_that_was_converted_twice_is_emptied_in_both_old_datastores(homes, tmp_path: Path) -> None:
+    alice, _ = homes
+    alice.ok("put", tmp_path / "film", "/media/docs/tax/return")
+    for path in ("/media/docs", "/media/docs/tax"):
+        alice.ok("datastore", "create", path, "--from-folder")
+    alice.ok("datastore", "rename", "/media/docs/tax", "/media/archive/tax")
+    alice.ok("trash", "empty", "/media/archive", "--versions", "--yes")
+    assert not alice.ok("trash", "list", "--json").json["removed"]
 
 
 def test_an_invite_follows_its_datastore_and_is_named_below_it(homes: tuple[Home, Home]) -> None:

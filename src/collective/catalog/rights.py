@@ -11,7 +11,7 @@ import os
 from collections.abc import Container, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import product
 from shlex import quote
 
@@ -20,7 +20,7 @@ from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised, invites_of
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired, path_covers
-from collective.catalog.queries.former_folders import former_folder
+from collective.catalog.queries.former_folders import FormerFolder, kept_in_former_folders
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -130,17 +130,14 @@ class Revocation:
         for store in reader.datastores():
             if store.owner != self.owner or not any(path_covers(at, store.path) for at in paths):
                 continue
-            if (old := former_folder(reader, store)) is None or old.store.is_deleted:
-                continue
-            readers = [one for one in subjects if reader.judge(left, one, feed_pb2.READ, old.store, now=now).allowed]
-            if readers and old.has_history(reader):
-                path = path_text(store.path)
-                yield (
-                    f"{', '.join(member_identity(one.domain) for one in readers)} can still fetch the files that"
-                    f" {path} was made of, from the trash of {path_text(old.store.path)}. This deletes them there, and"
-                    f" all earlier versions and removed files of {path}:"
-                    f" collective trash empty {quote(path)} --versions"
-                )
+            for old, _ in kept_in_former_folders(reader, store, b""):
+                may_read = partial(reader.judge, left, right=feed_pb2.READ, store=old.store, now=now)
+                readers = [member_identity(one.domain) for one in subjects if may_read(one).allowed]
+                if readers and not old.store.is_deleted:
+                    yield (
+                        f"{', '.join(readers)} can still fetch the files that {path_text(store.path)} was made of, from"
+                        f" the trash of {path_text(old.store.path)}. {_ending_remedy(reader, store, old)}"
+                    )
 
     def _side_effects(
         self, reader: Reader, withdrawn: Grants, left: Grants, lapsed: Grants, now: float
@@ -185,6 +182,17 @@ class Revocation:
                 verdict = reader.judge(left, subject, right, store, folder, now=now)
                 if verdict.allowed and (not self.rights or right in self.rights):
                     yield domain, verdict.reason
+
+
+def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder) -> str:
+    """How to delete what a former folder keeps of a DataStore's files."""
+    if old.store.limits.append_only:
+        return "That one is append-only, so they stay until they expire"
+    path = path_text(old.store.path + b"/" + old.path(reader) if store.limits.append_only else store.path)
+    return (
+        f"This deletes them there, and all earlier versions and removed files of {path}:"
+        f" collective trash empty {quote(path)} --versions"
+    )
 
 
 def revoke(

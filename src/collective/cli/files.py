@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from collective.catalog.queries.joined_tree import MOVED
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
 from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
@@ -120,6 +121,9 @@ def put(
         if (address.endswith("/") or len(sources) > 1) and source.name not in ("", ".."):
             path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
         result = None
+        if moved := next((one for one in problems.values() if one.hint == MOVED), None):
+            failed_sources.add(source, moved)
+            continue
         try:
             with _progress_bar(source.name, quiet) as advance:
                 result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush, _note_waiting))

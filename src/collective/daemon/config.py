@@ -214,7 +214,8 @@ class PermissionConfig(Section):
 
 
 class DataStoreConfig(Section):
-    """A DataStore that the coordinator creates at its start when it is missing. Later changes are made by command; the
+    """A DataStore that the coordinator creates at its start when it is missing, unless one of this member's was renamed
+    or deleted at that path, or a stolen home that it succeeds has one there. Later changes are made by command; the
     log of a start warns of differences."""
 
     path: Annotated[str, "path in the library", parsed_by(datastore_path)] = Field(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from collective.catalog.models import DataStore
@@ -20,7 +21,11 @@ class FormerFolder(NamedTuple):
     store: DataStore
     number: int
 
-    def has_history(self, reader: Reader, path: bytes = b"") -> bool:
+    def path(self, reader: Reader) -> bytes:
+        """Where it stood inside `store`."""
+        return b"/".join(reader.tree.committed().last_names(self.store, self.number, {}))
+
+    def has_history(self, reader: Reader, path: bytes) -> bool:
         """Whether a content is still kept at or below a path inside it."""
         return reader.database.has(
             f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT 1 FROM below"
@@ -36,3 +41,14 @@ def former_folder(reader: Reader, store: DataStore) -> FormerFolder | None:
         return None
     old = reader.find_store(bytes.fromhex(found[1]))
     return FormerFolder(old, int(found[2])) if old and old.owner == store.owner and old.readable else None
+
+
+def kept_in_former_folders(reader: Reader, store: DataStore, path: bytes) -> Iterator[tuple[FormerFolder, bytes]]:
+    """Where contents of a path inside a DataStore are still kept: in the folder that it was made from, in the one that
+    this folder's DataStore was made from, and so on. Each comes with the path inside it."""
+    seen = {store.feed_id}
+    while (old := former_folder(reader, store)) and old.store.feed_id not in seen:
+        if old.has_history(reader, path):
+            yield old, path
+        store, path = old.store, (old.path(reader) + b"/" + path).strip(b"/")
+        seen.add(store.feed_id)

@@ -38,7 +38,7 @@ from collective.wire import feed_pb2, submit_pb2
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
-MOVED = "what was stored so far stays in the first one; find it with `collective datastore list`, put the rest there"
+MOVED = "`collective datastore list` shows where the files stored so far are now; put the rest there"
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
@@ -55,6 +55,11 @@ _COUNT_SHOWN = f"""{_WITH_STORES}
     SELECT (SELECT count(*) FROM staged) - (SELECT count(*) FROM staged WHERE number > ?1) - count(*)
     FROM staged INDEXED BY staged_by_store WHERE feed_id IN stores AND state = 'refused' AND number <= ?1 AND NOT shown
 """
+
+
+def moved_error() -> Conflict:
+    """For a command whose destination lies in another DataStore than when it began."""
+    return Conflict("the destination's DataStore has changed: one was renamed, made or deleted meanwhile", MOVED)
 
 
 class JoinedTree:
@@ -276,7 +281,7 @@ class JoinedTree:
         with suppress(NotFound):
             if self.datastore_at(path, owner)[0].feed_id == store_id:
                 return
-        raise Conflict("the destination's DataStore has changed: one was renamed, made or deleted meanwhile", MOVED)
+        raise moved_error()
 
     def shown_path(self, store: DataStore) -> bytes:
         """Where a DataStore stands in the joined tree."""

@@ -20,7 +20,8 @@ from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import path_text
-from collective.catalog.queries.joined_tree import MOVED
+from collective.catalog.permissions import path_covers
+from collective.catalog.queries.joined_tree import MOVED, moved_error
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
@@ -83,7 +84,7 @@ class PutOptions:
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
     removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
-    destinations: dict[bytes, bytes] = field(default_factory=dict)  # likewise: by DataStore, a path that lay in it
+    destinations: dict[bytes, bytes] = field(default_factory=dict)  # likewise: `_places` before the first source
 
 
 @dataclass
@@ -193,6 +194,9 @@ async def put_path(
         check_may_move(source, home.path)
         removal = SourceRemoval(result.left_out, options.removed_links)
     judge = judge_own_folders(home, source)
+    if not options.destinations:
+        with home.reading() as reader:
+            options.destinations.update(_places(reader, owner))
     files = await asyncio.to_thread(Spool, home.path, read_tree(source, path, result.left_out, result.failures, judge))
     progress = Progress(sum(file.size_bytes for file in files), advance)
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
@@ -203,10 +207,12 @@ async def put_path(
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_CommittedBatch] = []
-        for store_id, earlier in options.destinations.items():
-            side.reader.tree.check_still_in(store_id, earlier, owner or None)
-        parts, existing = _by_datastore(side, files, owner)
-        options.destinations.update((store.feed_id, part[0].path) for store, part in parts)
+        try:
+            parts, existing = _by_datastore(side, files, owner)
+        finally:  # a rename may be why a path lies in no DataStore
+            before = _around(path, options.destinations)
+            if before and before != _around(path, _places(side.reader, owner)):  # without any, one may have arrived
+                raise moved_error()
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
             if options.exact and store.readable:
@@ -254,6 +260,20 @@ def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanos
         outdated = {note for one in stored if one.reply.staged for note in one.reply.notes[:1]}
         result.notes = [note for note in result.notes if note not in outdated]
         result.staged = sum(stat.S_ISREG(mode) for _, _, mode in refused.values())
+
+
+def _places(reader: Reader, owner: str) -> dict[bytes, bytes]:
+    """The DataStores' ids by the paths that name them; `owner` is empty for the joined tree."""
+    return {
+        store.path if owner else reader.tree.shown_path(store): store.feed_id
+        for store in reader.datastores()
+        if (store.owner == owner if owner else not store.is_hidden)
+    }
+
+
+def _around(path: bytes, places: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Those above, at and below a path."""
+    return {at: store_id for at, store_id in places.items() if path_covers(at, path) or path_covers(path, at)}
 
 
 def _by_datastore(

@@ -18,6 +18,7 @@ from collective.catalog.feeds.rollback_check import is_only_moved
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import free_bytes_to_publish, hosted_here
 from collective.catalog.key_backups import key_backup, predecessors
+from collective.catalog.models import path_text
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.new_epochs import open_epochs
@@ -252,12 +253,16 @@ class Maintenance:
         their homes."""
         if self._catalog.writer.own_feed_is_unverified():
             return
-        configured = self._context.config.datastores
+        configured, own = self._context.config.datastores, self._catalog.reader.own_datastores()
+        paths, former = {path_text(one.path) for one in own}, {path for one in own for path in former_paths(one)}
         for wanted in configured:
             if not wanted.is_owned_by(self._catalog.own_domain):
                 self._catalog.observer.warning(
                     "datastores.skipped", path=wanted.path, reason=f"{wanted.owner} is to make it"
                 )
+            elif wanted.path not in paths and wanted.path in former:
+                reason = "a DataStore was renamed or deleted there; `collective datastore create` makes a new one"
+                self._catalog.observer.info("datastores.skipped", path=wanted.path, reason=reason)
         for wanted in datastores_to_make(self._catalog.reader, configured):
             await self._guarded(f"DataStore {wanted.path}", self._catalog.change(_make_datastore, wanted))
         self._catalog.notifier.notify()

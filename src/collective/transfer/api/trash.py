@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from collective.catalog import Catalog, DataStore
 from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.former_folders import former_folder
+from collective.catalog.queries.former_folders import kept_in_former_folders
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
@@ -106,13 +106,14 @@ class TrashService:
 
     def _former_folders(self, places: Sequence[_Place]) -> list[_Place]:
         """The same places in the folders that their DataStores were made from, where something is still kept."""
-        reader, named = self.catalog.reader, {store.feed_id for store, _, _ in places}
-        return [
-            (old.store, folder, old.number)
-            for store, folder, _ in places
-            if (old := former_folder(reader, store)) and old.store.feed_id not in named
-            if not old.store.limits.append_only and old.has_history(reader, folder)
-        ]
+        reader, found = self.catalog.reader, list[_Place]()
+        for store, folder, _ in places:
+            for old, path in kept_in_former_folders(reader, store, folder):
+                named = (b"/" + at for one, at, _ in places if one.feed_id == old.store.feed_id)
+                is_named = any(path_covers(at, b"/" + old.path(reader)) for at in named)
+                if not is_named and not old.store.limits.append_only:
+                    found.append((old.store, path, old.number))
+        return found
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
         """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
