@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from support.homes import Federation, Home, is_shown, wait_for
 from support.poor_machine import check_mounting
 
+from collective.cli import datastore, names, trash
 from collective.cli.main import collective
 from collective.daemon.commands import put
 
@@ -100,6 +101,47 @@ def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_pa
     assert "/media now means the DataStore of alice" in renamed[0].err
     assert all(source.exists() for source in sources)
     assert alice.ok("ls", "/media").out.split() == bob.ok("ls", "/media").out.split() == ["film"]
+
+
+@pytest.mark.parametrize(
+    ("module", "words"),
+    [(names, ["rm", "/media/a", "/media/film"]), (datastore, ["datastore", "delete", "-r", "/media"])],
+    ids=["rm", "delete"],
+)
+def test_a_removal_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_path, monkeypatch, module, words):
+    alice, _ = homes
+    alice.ok("datastore", "create", "/other")
+    for path in ("/media/a", "/other/film"):
+        alice.ok("put", tmp_path / "film", path)
+    commit = module.commit
+
+    def swap_afterwards(*arguments, **more):
+        commit(*arguments, **more)
+        alice.ok("datastore", "rename", "/media", "/old")
+        alice.ok("datastore", "rename", "/other", "/media")
+
+    monkeypatch.setattr(module, "commit", swap_afterwards)
+    assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words(*words)).exception)
+    assert alice.ok("ls", "/media").out.split() == alice.ok("ls", "/old").out.split() == ["film"]
+
+
+@pytest.mark.parametrize("is_moved_in", [False, True])
+def test_trash_empty_deletes_only_what_it_asked_about(homes, tmp_path: Path, monkeypatch, is_moved_in: bool) -> None:
+    alice, _ = homes
+    for path in ("/media/junk/a", "/media/junk/later", "/media/good/thesis"):
+        alice.ok("put", tmp_path / "film", path)
+    alice.ok("rm", "/media/junk/a", "/media/good/thesis")
+
+    def answer(question: str) -> bool:
+        alice.ok(*(["mv", "/media/good", "/media/junk"] if is_moved_in else ["rm", "/media/junk/later"]))
+        return True
+
+    monkeypatch.setattr(trash, "confirmed", answer)
+    assert bool(CliRunner().invoke(collective, alice._words("trash", "empty", "/media/junk")).exit_code) == is_moved_in
+    left = {item["path"] for item in alice.ok("trash", "list", "--json").json["removed"]}
+    assert left == (
+        {"/media/junk/a", "/media/junk/good/thesis"} if is_moved_in else {"/media/good/thesis", "/media/junk/later"}
+    )
 
 
 def test_a_folder_that_was_converted_twice_is_emptied_in_both_old_datastores(homes, tmp_path: Path) -> None:

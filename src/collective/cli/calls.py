@@ -68,13 +68,14 @@ async def ask_mounts(control: CoordinatorCalls, request: control_pb2.FlushMounts
 
 
 def commit(
-    home: HomeFolder, *, is_large: bool = False, catch_up: bool = False, **change: Message
+    home: HomeFolder, *, is_large: bool = False, catch_up: bool = False, store_id: bytes = b"", **change: Message
 ) -> control_pb2.CommitReply:
     """Make one change of names (a field of CommitRequest); with `catch_up` once this home has the owner's entries.
+    With `store_id`, only while the path lies in that DataStore.
     Prints a note if it was kept under another name, or has not reached its owner yet."""
     timeout_seconds = LARGE_CHANGE_SECONDS if is_large else CALL_TIMEOUT_SECONDS
     request = new_commit(**change)
-    request.catch_up = catch_up
+    request.catch_up, request.store_id = catch_up, store_id
     flush = flush_before(request)
     flush.awaits_backlog = True
 

@@ -15,7 +15,7 @@ from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
-from collective.core.errors import Conflict, NotFound, Refused, Unreachable
+from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
@@ -227,10 +227,12 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         return
     try:
         for file in inside:
-            commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
-        note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
-    except BaseException:  # also Ctrl-C
-        if inside:
+            removal = control_pb2.RemovePath(path=file.path, owner=owner, recursive=True)
+            commit(home, is_large=True, store_id=info.feed_id, remove_path=removal)
+        deletion = control_pb2.DeleteDataStoreRequest(path=plain, store_id=info.feed_id)
+        note(*call(home, deletion, control_pb2.DataStoreReply).notes)
+    except BaseException as error:  # also Ctrl-C
+        if inside and getattr(error, "hint", "") != MOVED:  # else these would act on another DataStore
             note(f"files may be removed already: repeat the command, or: collective trash restore {quote(shown)}")
         raise
     say(f"Deleted {shown}: {_contents(info)}")

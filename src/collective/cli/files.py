@@ -11,13 +11,12 @@ from pathlib import Path
 
 import click
 
-from collective.catalog.queries.joined_tree import MOVED
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
 from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_mounts
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import MOVED, CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
 from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size

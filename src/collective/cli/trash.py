@@ -132,6 +132,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
         request.up_to.extend(emptied.up_to)
+        request.selection = emptied.selection
         what = f"{format_count(emptied.contents, 'file')} ({format_size(emptied.size_bytes)})"
         question = f"Give up {what} for good{', also the earlier versions of files that still exist' * versions}?"
         if emptied.contents and not confirmed(question):

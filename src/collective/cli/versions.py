@@ -283,11 +283,15 @@ def _discard(home: HomeFolder, numbers: list[int]) -> int:
 
 
 def _confirm_discard(home: HomeFolder) -> None:
-    """Raises: Refused, unless the person agrees to lose the refused files, or there are none."""
-    if any(one.state == "refused" and one.change in ("create", "write") for one in _pending_changes(home)):
+    """Raises: Refused, unless the person agrees to lose the refused files, or there are none. Also when more
+    were refused while the question was open."""
+    changes = _pending_changes(home)
+    if any(one.state == "refused" and one.change in ("create", "write") for one in changes):
         note("a refused file may be the only copy, as after `mv`, and does not go to the trash")
         if not confirmed("Delete the refused files for good?"):
             raise Refused("nothing was discarded", "to copy them first: collective pending --save FOLDER")
+        if {*_refused(_pending_changes(home))} - {*_refused(changes)}:
+            raise Refused("nothing was discarded: more changes were refused meanwhile", "see them: collective pending")
 
 
 def _only(journal: UnsentJournal, numbers: Sequence[int]) -> UnsentJournal:

@@ -17,6 +17,8 @@ from typing import Self
 FORWARDS_NOTHING = "this home forwards nothing"  # a refusal that other homes recognise by its text
 _QUOTED = re.compile(r"""(?<![\w\\])(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
 _MAY_BE_SECRET = re.compile(r"://|:[^:]*@")  # a URL, whose path may be a topic or key, or USER:PASSWORD@HOST
+# the hint for a command whose DataStore was renamed under it; callers recognise that by it
+MOVED = "what was done so far stays done; `collective datastore list` shows where that DataStore is now"
 
 
 class CollectiveError(Exception):

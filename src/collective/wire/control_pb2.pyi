@@ -1342,18 +1342,22 @@ class DeleteDataStoreRequest(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     UNDO_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     undo: _builtins.bool
     """bring back the one that was deleted there last"""
+    store_id: _builtins.bytes
+    """as in CommitRequest"""
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         undo: _builtins.bool = ...,
+        store_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "store_id", b"store_id", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2574,10 +2578,13 @@ class EmptyTrashRequest(_message.Message):
     WITH_VERSIONS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     UP_TO_FIELD_NUMBER: _builtins.int
+    SELECTION_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     with_versions: _builtins.bool
     """earlier versions of files that are there too"""
     dry_run: _builtins.bool
+    selection: _builtins.bytes
+    """of that dry run; it is refused if the path means other files now"""
     @_builtins.property
     def up_to(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.FeedHead]:
         """of the dry run that the user confirmed; none: the present heads"""
@@ -2589,10 +2596,11 @@ class EmptyTrashRequest(_message.Message):
         with_versions: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         up_to: _abc.Iterable[_feed_pb2.FeedHead] | None = ...,
+        selection: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "up_to", b"up_to", "with_versions", b"with_versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "selection", b"selection", "up_to", b"up_to", "with_versions", b"with_versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2607,9 +2615,12 @@ class EmptyTrashReply(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     UP_TO_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    SELECTION_FIELD_NUMBER: _builtins.int
     contents: _builtins.int
     size_bytes: _builtins.int
     """that no file and no kept content needs any more"""
+    selection: _builtins.bytes
+    """a hash of which files the path means"""
     @_builtins.property
     def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """why it cannot be done now, in sentences"""
@@ -2628,10 +2639,11 @@ class EmptyTrashReply(_message.Message):
         waits_for: _abc.Iterable[_builtins.str] | None = ...,
         up_to: _abc.Iterable[_feed_pb2.FeedHead] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        selection: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "notes", b"notes", "size_bytes", b"size_bytes", "up_to", b"up_to", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "notes", b"notes", "selection", b"selection", "size_bytes", b"size_bytes", "up_to", b"up_to", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,13 +32,11 @@ from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.errors import MOVED, Conflict, NotFound, Refused
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
-
-MOVED = "`collective datastore list` shows where the files stored so far are now; put the rest there"
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
@@ -58,8 +56,8 @@ _COUNT_SHOWN = f"""{_WITH_STORES}
 
 
 def moved_error() -> Conflict:
-    """For a command whose destination lies in another DataStore than when it began."""
-    return Conflict("the destination's DataStore has changed: one was renamed, made or deleted meanwhile", MOVED)
+    """For a command whose path lies in another DataStore than when it began."""
+    return Conflict("the path has left its DataStore: one was renamed, made or deleted meanwhile", MOVED)
 
 
 class JoinedTree:

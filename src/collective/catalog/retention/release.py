@@ -203,6 +203,17 @@ def inodes_below(
     return [*below, *backups]
 
 
+def with_history(writer: FeedWriter, store: DataStore, inodes: Sequence[int], last_seq: int) -> list[int]:
+    """Those of the inodes that have a content which ended by that entry, in order."""
+    return writer.database.column(
+        "SELECT DISTINCT inode FROM history WHERE store = ? AND inode IN (SELECT value FROM json_each(?))"
+        " AND replaced_change < ? ORDER BY inode",
+        store.store_number,
+        json.dumps(inodes),
+        (last_seq + 1) * CHANGES_PER_SEQ,
+    )
+
+
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:
     """What giving up all earlier contents of these inodes (None: of all) would free; an estimate if copies share
     versions."""

@@ -117,7 +117,13 @@ class ControlService:
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
         before, in_place = self._active_grants(), self._at_own_paths()
-        store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
+
+        def change(writer: FeedWriter) -> DataStore:
+            if request.store_id:
+                writer.reader.tree.check_still_in(request.store_id, request.path, writer.own_domain)
+            return (bring_datastore_back if request.undo else delete_datastore)(writer, request.path)
+
+        store = await self.catalog.change(change)
         notes = [*self._returned_notes(in_place), *self._grant_notes(before, store)]
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")

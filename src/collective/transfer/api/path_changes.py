@@ -52,6 +52,7 @@ ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once,
 CATCH_UP_SECONDS = 10.0  # `put --move` and `get` wait so long for the owner's entries
 NOTES_PER_REPLY = 20
 UNSENT = "a mount may have unsent changes there, which this command did not see; check with `collective pending`"
+MOVED_OUT = "; a folder that was moved out meanwhile may be emptied too: collective trash list"
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 
 
@@ -178,7 +179,8 @@ class PathChangeService:
                     raise Conflict(missed.message, behind or "it is being changed right now; try again") from None
             except _PartDone as missed:
                 if attempt == TRIES - 1 or not request.HasField("put_many"):
-                    raise Conflict(missed.message, behind or missed.hint) from None
+                    removes = request.HasField("remove_path") or request.HasField("restore_at")
+                    raise Conflict(missed.message, (behind or missed.hint) + MOVED_OUT * removes) from None
                 # the new plan covers only the rest: its operations differ, so they need other ids
                 request.id.random = blake3(request.id.random).digest(ID_BYTES)
         raise AssertionError("the loop ends by return or raise")

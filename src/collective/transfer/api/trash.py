@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+import json
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+
+from blake3 import blake3
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.models import path_text
@@ -15,13 +18,13 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.errors import NotFound, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.control import owner_named
 from collective.transfer.api.listing import list_tree
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.time_slices import by_count
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 _Place = tuple[DataStore, bytes, int]  # a path below the folder with that inode number
 
@@ -53,7 +56,7 @@ class TrashService:
         """Give up earlier contents whatever their age, for good; may be repeated. Append-only DataStores keep what they
         have. Where `waits_for` says why it cannot be done now, and with `dry_run`, the figures say what there is.
 
-        Raises: NotFound, Refused (an append-only DataStore named itself, or another member's).
+        Raises: NotFound, Refused (an append-only DataStore named itself, or another member's), Conflict.
         """
         reply = control_pb2.EmptyTrashReply()
         heads = {one.feed_id: one.head for one in request.up_to} or self.catalog.reader.heads()
@@ -66,7 +69,12 @@ class TrashService:
                     f"{path_text(store.path_before)} keeps files from the time before --from-folder, and their space"
                     " stays used; --versions gives those up too"
                 )
-        for named, folder, top in places:
+        selected, reply.selection = await asyncio.to_thread(
+            self._select, places, heads, with_versions=request.with_versions
+        )
+        if request.selection not in (b"", reply.selection):
+            raise Conflict("nothing was deleted: the path means other files than at the question", "type it again")
+        for (named, _, _), inodes in zip(places, selected, strict=True):
             store = self.catalog.reader.store(named.feed_id)  # as it is after those before it were emptied
             if store.owner != self.catalog.own_domain:
                 hint = "its owner decides how long earlier versions are kept"
@@ -77,23 +85,35 @@ class TrashService:
             last_seq = reply.up_to.add(feed_id=store.feed_id, head=heads.get(store.feed_id)).head.seq
             dry_run = request.dry_run or bool(waits_for)
             given_up = await self._release(
-                store, folder, top, last_seq, removed_only=not request.with_versions, dry_run=dry_run
+                store, inodes, last_seq, removed_only=not request.with_versions, dry_run=dry_run
             )
             reply.contents += given_up.contents
             reply.size_bytes += given_up.size_bytes
             reply.waits_for.extend(why for why in waits_for if why not in reply.waits_for)
         return reply
 
-    async def _release(
-        self, store: DataStore, folder: bytes, top: int, last_seq: int, *, removed_only: bool, dry_run: bool
-    ) -> release.GivenUp:
-        """`folder`: a file or folder below the inode `top`, also one that is gone; b"": all of it. `removed_only`: not
-        the earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
-        writer, store_id, inodes = self.catalog.writer, store.feed_id, None
-        if folder or top != ROOT_NUMBER:
-            inodes = await asyncio.to_thread(
-                release.inodes_below, writer, store, folder, with_backups=not removed_only, top=top
+    def _select(
+        self, places: Sequence[_Place], heads: Mapping[bytes, feed_pb2.Position], *, with_versions: bool
+    ) -> tuple[list[list[int] | None], bytes]:
+        """The inodes at and below each place (None: all), and a hash of those with an earlier content at `heads`."""
+        writer, selected, digest = self.catalog.writer, list[list[int] | None](), blake3()
+        for store, folder, top in places:
+            is_whole = not folder and top == ROOT_NUMBER
+            inodes = (
+                None if is_whole else release.inodes_below(writer, store, folder, with_backups=with_versions, top=top)
             )
+            selected.append(inodes)
+            if head := heads.get(store.feed_id):
+                meant = None if inodes is None else release.with_history(writer, store, inodes, head.seq)
+                digest.update(store.feed_id + json.dumps(meant).encode())
+        return selected, digest.digest()
+
+    async def _release(
+        self, store: DataStore, inodes: list[int] | None, last_seq: int, *, removed_only: bool, dry_run: bool
+    ) -> release.GivenUp:
+        """`inodes`: None for all. `removed_only`: not the earlier contents of files that still stand. What ended after
+        the entry `last_seq` stays."""
+        writer, store_id = self.catalog.writer, store.feed_id
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         given_up = release.GivenUp()
