@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -65,7 +66,7 @@ class RouterPorts:
     _by_upnp: set[Gateway] = field(default_factory=set)
     _permanent: dict[Gateway, dict[int, int]] = field(default_factory=dict)
     _published: dict[str, dict[int, int]] = field(default_factory=dict)  # by router: the ports that members know
-    _regain_attempts: int = 0
+    _regain_attempts: Counter[Gateway] = field(default_factory=Counter)
     _seen: dict[str, str] = field(default_factory=dict)
     _reported: list[feed_pb2.Endpoint] = field(default_factory=list)
     _renew_now: asyncio.Event = field(default_factory=asyncio.Event)
@@ -151,10 +152,10 @@ class RouterPorts:
         published = self._published.get(gateway.address, {})
         current = self._permanent.get(gateway, {}) | _external(self._opened.get(gateway, ()))
         substitutes = {port: outer for port, outer in current.items() if published.get(port) != outer}
-        if not substitutes or any(self.connected()) or self._regain_attempts >= REGAIN_ATTEMPTS:
-            published, substitutes, self._regain_attempts = published | current, {}, 0
+        if not substitutes or any(self.connected()) or self._regain_attempts[gateway] >= REGAIN_ATTEMPTS:
+            published, substitutes, self._regain_attempts[gateway] = published | current, {}, 0
         else:
-            self._regain_attempts += 1
+            self._regain_attempts[gateway] += 1
             await self._ask(gateway, substitutes, 0)  # else a router answers with the mapping that it has
         wanted = {port: published.get(port, port) for port in self.ports}
         self._opened[gateway] = opened = await self._ask(gateway, wanted, LIFETIME_SECONDS)
