@@ -27,6 +27,8 @@ from collective.catalog.enrolments import find_enrolment
 from collective.catalog.key_backups import homes_with_backup, key_backup, recovery_notices
 from collective.core.errors import Conflict, Corrupt, NotFound, Refused
 from collective.core.observe import SILENT
+from collective.daemon.config import DataStoreConfig
+from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.health.key_safety import other_homes_notes, stolen_homes
 from collective.identity import MemberAuthority
 from collective.identity.invite_code import invite_keys, parse_invite_code
@@ -190,6 +192,16 @@ def test_the_removal_of_a_stolen_home_is_asked_for_when_its_successor_has_the_ke
     world.federation.sync()
     (finding,) = stolen_homes(world.alice.writer)
     assert finding.mend.endswith("collective federation remove bob.media.collective")
+
+
+def test_a_successor_does_not_make_the_stolen_homes_configured_datastores(world: World) -> None:
+    """It will adopt them."""
+    carol, configured = world.federation.add("carol"), [DataStoreConfig(path="/private"), DataStoreConfig(path="/new")]
+    datastores.create_datastore(world.bob.writer, b"/private", feed_pb2.MEDIA, 2, {})
+    world.bob.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, successor=carol.own_domain))
+    world.federation.sync()
+    assert datastores_to_make(carol.reader, configured) == configured[1:]
+    assert datastores_to_make(world.alice.reader, configured) == configured
 
 
 def test_the_owner_sees_which_homes_have_the_backup(world: World) -> None:

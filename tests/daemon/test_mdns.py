@@ -204,6 +204,16 @@ async def test_found_by_name_and_gone_on_time(multicast: None) -> None:
 
 
 @pytest.mark.long
+async def test_found_through_a_reflector(multicast: None) -> None:
+    """Avahi's reflector passes an answer on in two packets: the port, then the address."""
+    instance, later = discovery("alice").instance("bob.media.collective"), DNSOutgoing(RESPONSE)
+    later.add_answer_at_time(DNSAddress(f"{instance}.local.", A, IN | FLUSH, 120, socket.inet_aton("127.0.0.7")), 0)
+    packets = [lie(instance, 18101), *later.packets()]
+    async with running("alice", 18001) as alice, meanwhile(repeating(packets, 0.02)):
+        assert await alice.ask("bob") == ["127.0.0.7:18101"]
+
+
+@pytest.mark.long
 async def test_a_liar_hides_nobody_and_sends_nobody_away(multicast: None) -> None:
     """Others' answers for a member come beside its own, as places on this network alone."""
     away = ("8.8.8.8", "224.0.0.1", "0.0.0.0", "255.255.255.255", "192.168.1.66")

@@ -50,6 +50,17 @@ async def test_the_link_opens_it_and_the_browser_remembers() -> None:
             assert answer.status == 401
 
 
+@pytest.mark.parametrize(("headers", "is_secure"), [({}, False), ({"X-Forwarded-Proto": "https"}, True)])
+async def test_the_cookie_is_secure_behind_an_https_proxy(headers, is_secure) -> None:
+    served = Served()
+    async with (
+        visited(served) as (browser, url),
+        browser.get(f"{url}/?token={served.token}", headers=headers, allow_redirects=False) as answer,
+    ):
+        (cookie,) = answer.cookies.values()
+    assert bool(cookie["secure"]) is is_secure
+
+
 async def test_it_changes_nothing_and_loads_nothing_from_elsewhere() -> None:
     served = Served()
     async with visited(served) as (browser, url):
