@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from support.homes import Federation, Home, is_shown, wait_for
 from support.poor_machine import check_mounting
 
-from collective.cli import datastore, names, trash
+from collective.cli import calls, datastore, names, trash
 from collective.cli.main import collective
 from collective.daemon.commands import put
 
@@ -125,14 +125,49 @@ def test_a_removal_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tm
     assert alice.ok("ls", "/media").out.split() == alice.ok("ls", "/old").out.split() == ["film"]
 
 
+def test_a_removal_that_waits_for_the_mounts_does_not_follow_the_path(homes, tmp_path: Path, monkeypatch) -> None:
+    alice, ask_mounts = homes[0], calls.ask_mounts
+    alice.ok("datastore", "create", "/other")
+    alice.ok("put", tmp_path / "film", "/other/film")
+
+    async def swap_first(*arguments):
+        alice.ok("datastore", "rename", "/media", "/old")
+        alice.ok("datastore", "rename", "/other", "/media")
+        return await ask_mounts(*arguments)
+
+    monkeypatch.setattr(calls, "ask_mounts", swap_first)
+    assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words("rm", "/media/film")).exception)
+    assert alice.ok("ls", "/media").out.split() == alice.ok("ls", "/old").out.split() == ["film"]
+
+
+def test_a_put_goes_on_when_datastores_appear_that_take_none_of_its_files(homes, tmp_path: Path, monkeypatch) -> None:
+    alice, read_tree = homes[0], put.read_tree
+    alice.ok("datastore", "create", "/backups/alice")
+    (source := tmp_path / "notes").mkdir()
+    (source / "diary").write_text("dear")
+
+    def create_first(*arguments):
+        for path in ("/backups", "/backups/alice/other"):
+            alice.ok("datastore", "create", path)
+        return read_tree(*arguments)
+
+    monkeypatch.setattr(put, "read_tree", create_first)
+    assert not CliRunner().invoke(collective, alice._words("put", source, "/backups/alice")).exit_code
+    assert alice.ok("ls", "/backups/alice").out.split() == ["diary", "other/"]
+
+
 @pytest.mark.parametrize("is_moved_in", [False, True])
 def test_trash_empty_deletes_only_what_it_asked_about(homes, tmp_path: Path, monkeypatch, is_moved_in: bool) -> None:
     alice, _ = homes
     for path in ("/media/junk/a", "/media/junk/later", "/media/good/thesis"):
         alice.ok("put", tmp_path / "film", path)
     alice.ok("rm", "/media/junk/a", "/media/good/thesis")
+    for text in ("a file that exists", "with an earlier version"):
+        (tmp_path / "draft").write_text(text)
+        alice.ok("put", tmp_path / "draft", "/media/junk/draft")
 
     def answer(question: str) -> bool:
+        alice.ok("mv", "/media/junk/draft", "/media/draft")
         alice.ok(*(["mv", "/media/good", "/media/junk"] if is_moved_in else ["rm", "/media/junk/later"]))
         return True
 
@@ -149,9 +184,27 @@ def test_a_folder_that_was_converted_twice_is_emptied_in_both_old_datastores(hom
     alice.ok("put", tmp_path / "film", "/media/docs/tax/return")
     for path in ("/media/docs", "/media/docs/tax"):
         alice.ok("datastore", "create", path, "--from-folder")
+    assert " 2 files" in alice.ok("trash", "empty", "/media/docs", "--versions", "--dry-run").out
     alice.ok("datastore", "rename", "/media/docs/tax", "/media/archive/tax")
     alice.ok("trash", "empty", "/media/archive", "--versions", "--yes")
     assert not alice.ok("trash", "list", "--json").json["removed"]
+
+
+def test_the_remedy_for_a_folder_that_was_converted_twice_spares_its_neighbours(homes, tmp_path: Path) -> None:
+    alice, _ = homes
+    for name in ("tax/return", "letter"):
+        alice.ok("put", tmp_path / "film", f"/media/docs/{name}")
+    for path in ("/media/docs", "/media/docs/tax"):
+        alice.ok("datastore", "create", path, "--from-folder")
+    alice.ok("datastore", "rename", "/media/docs/tax", "/private")
+    alice.ok("datastore", "set", "/private", "--append-only")
+    alice.ok("rm", "/media/docs/letter")
+    remedies = alice.ok("datastore", "revoke", "/private", BOB).err
+    assert remedies.count("trash empty") == remedies.count("trash empty /media/docs/tax --versions") == 2
+    alice.ok("trash", "empty", "/media/docs/tax", "--versions", "--yes")
+    left = {item["path"]: item["size_bytes"] for item in alice.ok("trash", "list", "--json").json["removed"]}
+    size = (tmp_path / "film").stat().st_size
+    assert left == {"/media/docs": size, "/media/docs/letter": size}, "the letter, in both DataStores"
 
 
 def test_an_invite_follows_its_datastore_and_is_named_below_it(homes: tuple[Home, Home]) -> None:

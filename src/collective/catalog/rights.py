@@ -20,7 +20,7 @@ from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import give_promised, invites_of
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.permissions import has_expired, path_covers
-from collective.catalog.queries.former_folders import FormerFolder, kept_in_former_folders
+from collective.catalog.queries.former_folders import FormerFolder, former_places
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -130,13 +130,13 @@ class Revocation:
         for store in reader.datastores():
             if store.owner != self.owner or not any(path_covers(at, store.path) for at in paths):
                 continue
-            for old, _ in kept_in_former_folders(reader, store, b""):
+            for old, path in former_places(reader, store, b""):
                 may_read = partial(reader.judge, left, right=feed_pb2.READ, store=old.store, now=now)
                 readers = [member_identity(one.domain) for one in subjects if may_read(one).allowed]
-                if readers and not old.store.is_deleted:
+                if readers and not old.store.is_deleted and old.has_history(reader, path):
                     yield (
                         f"{', '.join(readers)} can still fetch the files that {path_text(store.path)} was made of, from"
-                        f" the trash of {path_text(old.store.path)}. {_ending_remedy(reader, store, old)}"
+                        f" the trash of {path_text(old.store.path)}. {_ending_remedy(reader, store, old, path)}"
                     )
 
     def _side_effects(
@@ -184,11 +184,12 @@ class Revocation:
                     yield domain, verdict.reason
 
 
-def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder) -> str:
-    """How to delete what a former folder keeps of a DataStore's files."""
+def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder, inside: bytes) -> str:
+    """How to delete what a former folder keeps of a DataStore's files, at the path `inside` it."""
     if old.store.limits.append_only:
         return "That one is append-only, so they stay until they expire"
-    path = path_text(old.store.path + b"/" + old.path(reader) if store.limits.append_only else store.path)
+    former_path = b"/".join(filter(None, [old.store.path, old.path(reader), inside]))
+    path = path_text(former_path if store.limits.append_only else store.path)
     return (
         f"This deletes them there, and all earlier versions and removed files of {path}:"
         f" collective trash empty {quote(path)} --versions"

@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 import stat
 import sys
-from collections.abc import Sequence
 
 import click
 from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import commit, list_datastores, place_of, places_of, stream
+from collective.cli.calls import commit, list_datastores, locate, place_of, places_of, stream
 from collective.cli.printing import fields_of, json_option, note, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
-from collective.core.address import member_identity
 from collective.core.printable import exact_text
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
@@ -91,7 +89,7 @@ def _file_dict(info: control_pb2.FileInfo) -> dict[str, object]:
 def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
     """Remove files and folders. `collective trash restore` brings them back."""
     home = current_folder()
-    stores = list_datastores(home) if addresses[1:] else ()  # a rename must not redirect later ones
+    stores = list_datastores(home)  # a rename meanwhile must not redirect a removal
     for address in addresses:
         path, owner = place_of(home, address)
         removal = control_pb2.RemovePath(path=path, owner=owner, recursive=recursive)
@@ -99,17 +97,8 @@ def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
             commit(home, is_large=True, check_removal=removal)  # refused as the removal would be
             _print_removal(home, path, owner)
         else:
-            commit(home, is_large=recursive, store_id=_store_at(stores, path, owner), remove_path=removal)
-
-
-def _store_at(stores: Sequence[control_pb2.DataStoreInfo], path: bytes, owner: str) -> bytes:
-    """The id of the innermost DataStore that a path lies in; b"" if there is none."""
-    places = {
-        one.path if owner else one.shown_path: one.feed_id
-        for one in stores
-        if not owner or one.owner == member_identity(owner)
-    }
-    return places.get(max((at for at in places if at and (path + b"/").startswith(at + b"/")), default=b""), b"")
+            store, _ = locate(stores, path, owner)
+            commit(home, is_large=recursive, store_id=store.feed_id if store else b"", remove_path=removal)
 
 
 def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:

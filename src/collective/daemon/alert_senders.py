@@ -29,7 +29,6 @@ from collective.net.endpoints import parse_host_port
 SMTP_HINTS: dict[type[Exception], str] = {
     smtplib.SMTPAuthenticationError: "check user and password_file; many providers want a password made for one app",
     smtplib.SMTPNotSupportedError: "name a port with TLS and a login, usually 587 or 465; write addresses in ASCII",
-    smtplib.SMTPServerDisconnected: 'if that port has TLS from the first byte, set "security": "tls"',
 }
 SMTP_AUTHENTICATED, SMTP_CONTINUE, SMTP_LOGIN_REQUIRED = 235, 334, 530
 
@@ -79,14 +78,14 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
     message.set_content(alert.text)
     host, port = parse_host_port(config.server)
     host = host.removesuffix(".")  # no certificate names it with the dot
-    trusted = ssl.create_default_context()
+    trusted, begins_with_tls = ssl.create_default_context(), port == TLS_PORT or config.security == "tls"
     try:
-        if port == TLS_PORT or config.security == "tls":
+        if begins_with_tls:
             server: smtplib.SMTP = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
         else:
             server = smtplib.SMTP(host, port, timeout=TIMEOUT_SECONDS)
         with closing(server):
-            if not isinstance(server, smtplib.SMTP_SSL):
+            if not begins_with_tls:
                 server.starttls(context=trusted)
             if config.user:
                 _log_in(server, config.user, read_secret(config.password_file))
@@ -94,8 +93,11 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
             with suppress(OSError):  # the server has accepted the mail, however it ends the session
                 server.quit()
     except smtplib.SMTPException as error:
-        needs_login = getattr(error, "smtp_code", 0) == SMTP_LOGIN_REQUIRED and not config.user
-        hint = "set user and password_file" if needs_login else SMTP_HINTS.get(type(error), "")
+        hint = SMTP_HINTS.get(type(error), "")
+        if getattr(error, "smtp_code", 0) == SMTP_LOGIN_REQUIRED and not config.user:
+            hint = "set user and password_file"
+        elif isinstance(error, smtplib.SMTPServerDisconnected) and not begins_with_tls:
+            hint = 'if that port has TLS from the first byte, set "security": "tls"'
         raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:
         raise unreachable(config.server, error) from error

@@ -43,12 +43,11 @@ def former_folder(reader: Reader, store: DataStore) -> FormerFolder | None:
     return FormerFolder(old, int(found[2])) if old and old.owner == store.owner and old.readable else None
 
 
-def kept_in_former_folders(reader: Reader, store: DataStore, path: bytes) -> Iterator[tuple[FormerFolder, bytes]]:
-    """Where contents of a path inside a DataStore are still kept: in the folder that it was made from, in the one that
-    this folder's DataStore was made from, and so on. Each comes with the path inside it."""
+def former_places(reader: Reader, store: DataStore, path: bytes) -> Iterator[tuple[FormerFolder, bytes]]:
+    """Where a path inside a DataStore stood before: in the folder that it was made from, in the one that this folder's
+    DataStore was made from, and so on. Each comes with the path inside it; renames in between are not followed."""
     seen = {store.feed_id}
     while (old := former_folder(reader, store)) and old.store.feed_id not in seen:
-        if old.has_history(reader, path):
-            yield old, path
+        yield old, path
         store, path = old.store, (old.path(reader) + b"/" + path).strip(b"/")
         seen.add(store.feed_id)

@@ -203,14 +203,17 @@ def inodes_below(
     return [*below, *backups]
 
 
-def with_history(writer: FeedWriter, store: DataStore, inodes: Sequence[int], last_seq: int) -> list[int]:
-    """Those of the inodes that have a content which ended by that entry, in order."""
+def with_history(
+    writer: FeedWriter, store: DataStore, inodes: Sequence[int], last_seq: int, *, removed_only: bool
+) -> list[int]:
+    """Those of the inodes that have a content which ended by that entry, in order. `removed_only`: and are removed."""
     return writer.database.column(
-        "SELECT DISTINCT inode FROM history WHERE store = ? AND inode IN (SELECT value FROM json_each(?))"
-        " AND replaced_change < ? ORDER BY inode",
+        "SELECT DISTINCT inode FROM history h WHERE store = ?1 AND inode IN (SELECT value FROM json_each(?2))"
+        f" AND replaced_change < ?3 AND (NOT ?4 OR {_REMOVED_BY} < ?3) ORDER BY inode",
         store.store_number,
         json.dumps(inodes),
         (last_seq + 1) * CHANGES_PER_SEQ,
+        removed_only,
     )
 
 

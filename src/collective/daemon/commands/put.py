@@ -20,7 +20,6 @@ from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import path_text
-from collective.catalog.permissions import path_covers
 from collective.catalog.queries.joined_tree import moved_error
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
@@ -210,9 +209,7 @@ async def put_path(
         try:
             parts, existing = _by_datastore(side, files, owner)
         finally:  # a rename may be why a path lies in no DataStore
-            before = _around(path, options.destinations)
-            if before and before != _around(path, _places(side.reader, owner)):  # without any, one may have arrived
-                raise moved_error()
+            _check_destinations(files, options.destinations, _places(side.reader, owner))
         for store, part in parts:
             put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
             if options.exact and store.readable:
@@ -271,9 +268,16 @@ def _places(reader: Reader, owner: str) -> dict[bytes, bytes]:
     }
 
 
-def _around(path: bytes, places: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Those above, at and below a path."""
-    return {at: store_id for at, store_id in places.items() if path_covers(at, path) or path_covers(path, at)}
+def _check_destinations(files: Iterable[LocalFile], before: Mapping[bytes, bytes], now: Mapping[bytes, bytes]) -> None:
+    """Raises: Conflict if a file's path has left its DataStore. Where it had none, one may have arrived."""
+
+    def innermost(places: Mapping[bytes, bytes], path: bytes) -> bytes | None:
+        while path and path not in places:
+            path = path.rpartition(b"/")[0]
+        return places.get(path)
+
+    if before != now and any(innermost(before, one.path) not in (None, innermost(now, one.path)) for one in files):
+        raise moved_error()
 
 
 def _by_datastore(

@@ -13,7 +13,7 @@ from blake3 import blake3
 from collective.catalog import Catalog, DataStore
 from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.former_folders import kept_in_former_folders
+from collective.catalog.queries.former_folders import former_places
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
@@ -104,7 +104,7 @@ class TrashService:
             )
             selected.append(inodes)
             if head := heads.get(store.feed_id):
-                meant = None if inodes is None else release.with_history(writer, store, inodes, head.seq)
+                meant = inodes and release.with_history(writer, store, inodes, head.seq, removed_only=not with_versions)
                 digest.update(store.feed_id + json.dumps(meant).encode())
         return selected, digest.digest()
 
@@ -128,12 +128,17 @@ class TrashService:
         """The same places in the folders that their DataStores were made from, where something is still kept."""
         reader, found = self.catalog.reader, list[_Place]()
         for store, folder, _ in places:
-            for old, path in kept_in_former_folders(reader, store, folder):
+            for old, path in former_places(reader, store, folder):
                 named = (b"/" + at for one, at, _ in places if one.feed_id == old.store.feed_id)
                 is_named = any(path_covers(at, b"/" + old.path(reader)) for at in named)
-                if not is_named and not old.store.limits.append_only:
+                if not is_named and not old.store.limits.append_only and old.has_history(reader, path):
                     found.append((old.store, path, old.number))
-        return found
+        outermost = list[_Place]()  # nested DataStores may lead to the same folder
+        for store, path, top in sorted(found, key=lambda place: len(place[1])):
+            beside = (at for one, at, number in outermost if (one.feed_id, number) == (store.feed_id, top))
+            if not any(not at or path_covers(at, path) for at in beside):
+                outermost.append((store, path, top))
+        return outermost
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
         """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
