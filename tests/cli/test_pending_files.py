@@ -354,16 +354,22 @@ def test_discarding_all_asks_a_person_first(monkeypatch: pytest.MonkeyPatch, agr
     monkeypatch.setattr(versions, "current_folder", Mock(return_value=Mock(mounts=Path("/nonexistent"))))
     monkeypatch.setattr(versions, "sys", Mock())  # stdin is a terminal
     monkeypatch.setattr(versions, "confirmed", Mock(return_value=agrees))
-    monkeypatch.setattr(versions, "_pending_changes", Mock(side_effect=[[refused]] * 3 + [[]]))
+    replies = [control_pb2.ListPendingReply(changes=changes) for changes in [[refused]] * 3 + [[]]]
+    monkeypatch.setattr(versions, "_list_pending", Mock(side_effect=replies))
     monkeypatch.setattr(versions, "_discard", discard := Mock(return_value=1))
     result = CliRunner().invoke(versions.pending, ["--discard", "--all"])
     assert "may be the only copy" in result.output
     assert (result.exit_code == 0, discard.called) == (agrees, agrees)
 
 
-def test_nothing_is_discarded_if_more_was_refused_during_the_question(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_nothing_is_discarded_if_more_was_refused_during_the_question(
+    monkeypatch: pytest.MonkeyPatch, is_listed: bool
+) -> None:
     first, later = (control_pb2.PendingChange(number=number, change="write", state="refused") for number in (1, 2))
     monkeypatch.setattr(versions, "confirmed", Mock(return_value=True))
-    monkeypatch.setattr(versions, "_pending_changes", Mock(side_effect=[[first], [first, later]]))
+    reply = control_pb2.ListPendingReply
+    after = reply(changes=[first, later]) if is_listed else reply(changes=[first], unlisted_refused=1)
+    monkeypatch.setattr(versions, "_list_pending", Mock(side_effect=[reply(changes=[first]), after]))
     with pytest.raises(Refused, match="refused meanwhile"):
         versions._confirm_discard(Mock())

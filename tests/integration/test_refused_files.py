@@ -11,6 +11,11 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, wait_for
 
+from collective.catalog.commit.outbox import PENDING_LISTED
+from collective.cli import versions
+from collective.core.errors import Refused
+from collective.daemon.home_folder import HomeFolder
+
 pytestmark = pytest.mark.long
 
 WRITE = ("/media", "write", "bob@media.collective")
@@ -62,6 +67,37 @@ def test_refused_files_can_be_copied_out_and_stored_again(
     alice.ok("get", "/media/saved", tmp_path / "got")
     assert files_in(tmp_path / "got") == files
     assert "nameless" not in alice.ok("ls", "/media").out
+
+
+def test_a_file_behind_a_full_list_is_counted_and_asked_about(federation: Federation, tmp_path: Path) -> None:
+    alice, bob = federation.found("alice", storage="200MB"), federation.join("bob", storage="200MB")
+    alice.start()
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    wait_for(lambda: not bob.run("mkdir", "/media/probe").code, "the right to write")
+    bob.stop()
+    alice.ok("datastore", "revoke", *WRITE)
+    alice.stop()
+    bob.start()
+    for number in range(PENDING_LISTED):
+        (tmp_path / "folders" / str(number)).mkdir(parents=True)
+    (tmp_path / "letter").write_text("the only copy")
+    bob.ok("put", tmp_path / "folders", "/media/folders")
+    bob.ok("put", tmp_path / "letter", "/media/letter")
+    queue = bob.ok("pending", "--json").json
+    assert len(queue["pending"]) == PENDING_LISTED
+    rest = f"and {queue['unlisted']} more changes, {queue['unlisted']} of them refused"
+    alice.start()
+    wait_for(lambda: rest in bob.ok("pending").out, "the refusals")
+    listed = bob.ok("pending", "--discard", "--all", "--dry-run").out
+    assert rest in listed
+    assert "letter" not in listed
+    with pytest.raises(Refused, match="nothing was discarded"):  # nobody answers the question
+        versions._confirm_discard(HomeFolder(bob.path))
+    assert bob.ok("pending", "--discard", "--all", "--json").json["discarded"] > PENDING_LISTED
+    assert bob.ok("pending", "--json").json == {"pending": [], "on_the_way": 0}
 
 
 @pytest.mark.parametrize("cause", ["revoked", "deleted", "purged"])

@@ -224,25 +224,28 @@ def pending(
             _confirm_discard(home)
         count = _discard(home, numbers)
         _check_discarded(count, numbers, "were")
-        while every and (refused := _refused(_pending_changes(home))):  # the list is cut where it is long
+        while every and (refused := _refused(_list_pending(home))):  # the list is cut where it is long
             count += _discard(home, refused)
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
-    changes = _pending_changes(home)
+    queue = _list_pending(home)
+    changes, unlisted = list(queue.changes), queue.unlisted_waiting + queue.unlisted_refused
     journals = [journal for journal in unsent_journals if journal.reason]
     if discarded:
-        numbers = numbers or _refused(changes)
+        numbers, unlisted = numbers or _refused(queue), queue.unlisted_refused if every else 0
         changes = [change for change in changes if change.number in numbers and change.state == "refused"]
         journals = [_only(journal, numbers) for journal in journals if discardable(journal).intersection(numbers)]
         _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
     unsent = [row for journal in journals for row in _unsent_dicts(journal)]
     under_way = sum(journal.changes for journal in unsent_journals if not journal.reason)
     result = {"pending": [*(_change_dict(change) for change in changes), *unsent], "on_the_way": under_way}
-    print_result(result | ({"incomplete": True} if unreadable else {}))
+    print_result(result | ({"incomplete": True} if unreadable else {}) | ({"unlisted": unlisted} if unlisted else {}))
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = exact_text(change.path)
         say(f"{change.number:>8}  {change.change:<8} {with_owner(path, change.owner)}  {change.state}{reason}")
+    if unlisted:
+        say(f"… and {format_count(unlisted, 'more change')}, {queue.unlisted_refused} of them refused")
     for journal in journals:
         say_lines(unsent_lines(journal))
     if not changes and not journals:
@@ -269,8 +272,8 @@ def _versions_of(home: HomeFolder, path: bytes, owner: str) -> list[control_pb2.
     return list(call(home, request, control_pb2.ListVersionsReply).versions)
 
 
-def _pending_changes(home: HomeFolder) -> list[control_pb2.PendingChange]:
-    return list(call(home, control_pb2.ListPendingRequest(), control_pb2.ListPendingReply).changes)
+def _list_pending(home: HomeFolder) -> control_pb2.ListPendingReply:
+    return call(home, control_pb2.ListPendingRequest(), control_pb2.ListPendingReply)
 
 
 def _discard(home: HomeFolder, numbers: list[int]) -> int:
@@ -285,12 +288,14 @@ def _discard(home: HomeFolder, numbers: list[int]) -> int:
 def _confirm_discard(home: HomeFolder) -> None:
     """Raises: Refused, unless the person agrees to lose the refused files, or there are none. Also when more
     were refused while the question was open."""
-    changes = _pending_changes(home)
-    if any(one.state == "refused" and one.change in ("create", "write") for one in changes):
+    asked = _list_pending(home)
+    has_files = any(one.state == "refused" and one.change in ("create", "write") for one in asked.changes)
+    if has_files or asked.unlisted_refused:
         note("a refused file may be the only copy, as after `mv`, and does not go to the trash")
         if not confirmed("Delete the refused files for good?"):
             raise Refused("nothing was discarded", "to copy them first: collective pending --save FOLDER")
-        if {*_refused(_pending_changes(home))} - {*_refused(changes)}:
+        now = _list_pending(home)
+        if {*_refused(now)} - {*_refused(asked)} or now.unlisted_refused > asked.unlisted_refused:
             raise Refused("nothing was discarded: more changes were refused meanwhile", "see them: collective pending")
 
 
@@ -299,8 +304,8 @@ def _only(journal: UnsentJournal, numbers: Sequence[int]) -> UnsentJournal:
     return replace(journal, listed=listed, changes=len(listed))
 
 
-def _refused(changes: Sequence[control_pb2.PendingChange]) -> list[int]:
-    return [change.number for change in changes if change.state == "refused"]
+def _refused(queue: control_pb2.ListPendingReply) -> list[int]:
+    return [change.number for change in queue.changes if change.state == "refused"]
 
 
 def _numbers(typed: Sequence[str]) -> list[int]:

@@ -2712,16 +2712,24 @@ class ListPendingReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CHANGES_FIELD_NUMBER: _builtins.int
+    UNLISTED_WAITING_FIELD_NUMBER: _builtins.int
+    UNLISTED_REFUSED_FIELD_NUMBER: _builtins.int
+    unlisted_waiting: _builtins.int
+    unlisted_refused: _builtins.int
     @_builtins.property
-    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingChange]: ...
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingChange]:
+        """the oldest of each state"""
+
     def __init__(
         self,
         *,
         changes: _abc.Iterable[Global___PendingChange] | None = ...,
+        unlisted_waiting: _builtins.int = ...,
+        unlisted_refused: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "unlisted_refused", b"unlisted_refused", "unlisted_waiting", b"unlisted_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

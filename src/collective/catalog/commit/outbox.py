@@ -41,11 +41,13 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 Change = submit_pb2.StagedOperation
 Outcome = submit_pb2.OperationOutcome
 MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
+PENDING_LISTED = 1000  # of each state
 PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 MAX_BATCH_BYTES = 4 * MIB  # of the changes that are sent with one call
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
+_IN_STATE = "FROM staged INDEXED BY staged_by_store WHERE feed_id IN (SELECT feed_id FROM datastores) AND state = ?"
 _DELETE = "DELETE FROM staged WHERE number = ?"
 # an upper bound that reads two rows; a count reads all
 _QUEUED_AT_MOST = "SELECT coalesce((SELECT max(number) FROM staged) - (SELECT min(number) FROM staged) + 1, 0)"
@@ -232,15 +234,12 @@ def send_again(writer: FeedWriter, store_id: bytes) -> int:
     return writer.database.execute(statement, WAITING, store_id, DONE)
 
 
-def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingChange]:
+def pending(writer: FeedWriter, limit: int = PENDING_LISTED) -> list[control_pb2.PendingChange]:
     """What waits and what was refused, up to `limit` of each; the oldest first.
 
     Only refused changes are worth reading a long queue to its end: a user has to find their files.
     """
-    query = (
-        "SELECT number, feed_id, state, reason, since_ms, operation FROM staged INDEXED BY staged_by_store"
-        " WHERE feed_id IN (SELECT feed_id FROM datastores) AND state = ? ORDER BY number LIMIT ?"
-    )
+    query = f"SELECT number, feed_id, state, reason, since_ms, operation {_IN_STATE} ORDER BY number LIMIT ?"
     waiting, refused = (writer.database.rows(query, state, limit) for state in (WAITING, REFUSED))
     tree, up_to = writer.reader.tree, math.inf
     if waiting and not refused:
@@ -262,6 +261,13 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[control_pb2.PendingCh
         )
         listed.append(change)
     return listed
+
+
+def pending_reply(writer: FeedWriter) -> control_pb2.ListPendingReply:
+    """What `pending` lists, and how many changes it leaves out."""
+    changes, query = pending(writer), f"SELECT max(0, count(*) - {PENDING_LISTED}) {_IN_STATE}"
+    waiting, refused = (writer.database.value(query, state) for state in (WAITING, REFUSED))
+    return control_pb2.ListPendingReply(changes=changes, unlisted_waiting=waiting, unlisted_refused=refused)
 
 
 def pending_totals(writer: FeedWriter) -> list[tuple[str, str, int, int, str]]:

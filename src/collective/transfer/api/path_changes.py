@@ -374,7 +374,7 @@ class PathChangeService:
     async def list_pending(
         self, caller: Caller, request: control_pb2.ListPendingRequest
     ) -> control_pb2.ListPendingReply:
-        return control_pb2.ListPendingReply(changes=await asyncio.to_thread(outbox.pending, self.catalog.writer))
+        return await asyncio.to_thread(outbox.pending_reply, self.catalog.writer)
 
     async def discard_pending(
         self, caller: Caller, request: control_pb2.DiscardPendingRequest
