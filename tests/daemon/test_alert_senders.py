@@ -177,6 +177,24 @@ def test_a_mail_arrives_encrypted_and_whole(receiver: Receiver, trusted: ssl.SSL
     assert "QUIT cannot be read" in mail.get_content()
 
 
+class GreetsAndHangsUp(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        self.wfile.write(b"220 ready\r\n")
+        self.rfile.readline()
+
+
+@pytest.mark.parametrize(
+    ("receiver", "may_be_tls"),
+    [(socketserver.BaseRequestHandler, True), (GreetsAndHangsUp, False)],
+    indirect=["receiver"],
+)
+def test_implicit_tls_is_suggested_only_without_a_greeting(receiver: Receiver, may_be_tls: bool) -> None:
+    (sender,) = alert_senders(email_to(receiver))
+    with pytest.raises(Refused) as raised:
+        sender.send(ALERT)
+    assert ('"security": "tls"' in raised.value.hint) == may_be_tls
+
+
 @pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
 def test_a_user_without_a_password_file_is_told_so(receiver: Receiver) -> None:
     (sender,) = alert_senders(email_to(receiver, user="alice"))

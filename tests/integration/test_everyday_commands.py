@@ -207,6 +207,45 @@ def test_the_remedy_for_a_folder_that_was_converted_twice_spares_its_neighbours(
     assert left == {"/media/docs": size, "/media/docs/letter": size}, "the letter, in both DataStores"
 
 
+@pytest.mark.parametrize("path", ["/media", "/media/docs"])
+def test_trash_empty_spares_a_version_that_entered_the_trash_at_its_question(homes, tmp_path, monkeypatch, path):
+    alice, _ = homes
+    for name in ("thesis", "junk"):
+        alice.ok("put", tmp_path / "film", f"/media/docs/{name}")
+    alice.ok("rm", "/media/docs/thesis", "/media/docs/junk")
+    alice.ok("put", tmp_path / "film", "/media/docs/thesis")  # the removed one is now its earlier version
+    monkeypatch.setattr(trash, "confirmed", lambda _: bool(alice.ok("rm", "/media/docs/thesis")))
+    assert "other files" in str(CliRunner().invoke(collective, alice._words("trash", "empty", path)).exception)
+    assert " 3 files" in alice.ok("trash", "empty", path, "--dry-run").out
+
+
+def test_a_file_is_counted_once_if_its_folder_was_converted_before_the_one_above(homes, tmp_path: Path) -> None:
+    alice, _ = homes
+    alice.ok("put", tmp_path / "film", "/media/docs/tax/return")
+    for path in ("/media/docs/tax", "/media/docs"):
+        alice.ok("datastore", "create", path, "--from-folder")
+    assert alice.ok("trash", "empty", "/media/docs", "--dry-run").err.count("/media keeps files") == 1
+    for option in ("--dry-run", "--yes"):
+        assert " 1 file:" in alice.ok("trash", "empty", "/media/docs", "--versions", option).out
+
+
+@pytest.mark.parametrize("in_the_way", ["/media/docs", "/media/docs/tax"])
+def test_the_remedy_of_revoke_names_a_datastore_that_hides_the_former_folder(homes, tmp_path, in_the_way: str) -> None:
+    alice, _ = homes
+    alice.ok("put", tmp_path / "film", "/media/docs/tax/return")
+    for path in dict.fromkeys([in_the_way, "/media/docs/tax"]):
+        alice.ok("datastore", "create", path, "--from-folder")
+    alice.ok("datastore", "rename", "/media/docs/tax", "/private")
+    for path in ("/private", in_the_way):
+        alice.ok("datastore", "create", path, "--append-only")
+    assert f"First rename {in_the_way} to" in alice.ok("datastore", "revoke", "/private", BOB).err
+    alice.ok("datastore", "rename", in_the_way, "/aside")
+    alice.ok("trash", "empty", "/media/docs/tax", "--versions", "--yes")
+    alice.ok("datastore", "rename", "/aside", in_the_way)
+    alice.ok("datastore", "grant", "/private", "read", BOB)
+    assert "trash empty" not in alice.ok("datastore", "revoke", "/private", BOB).err
+
+
 def test_an_invite_follows_its_datastore_and_is_named_below_it(homes: tuple[Home, Home]) -> None:
     alice, _ = homes
     alice.ok("datastore", "create", "/shared", "--append-only")

@@ -188,12 +188,27 @@ def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder, inside: 
     """How to delete what a former folder keeps of a DataStore's files, at the path `inside` it."""
     if old.store.limits.append_only:
         return "That one is append-only, so they stay until they expire"
-    former_path = b"/".join(filter(None, [old.store.path, old.path(reader), inside]))
-    path = path_text(former_path if store.limits.append_only else store.path)
+    path, first = store.path, ""
+    if store.limits.append_only:
+        path = b"/".join(filter(None, [old.store.path, old.path(reader), inside]))
+        if in_the_way := _hiding(reader, old.store, path):
+            first = f"First rename {' and '.join(in_the_way)} to a path elsewhere, and afterwards back. "
     return (
-        f"This deletes them there, and all earlier versions and removed files of {path}:"
-        f" collective trash empty {quote(path)} --versions"
+        f"{first}This deletes them there, and all earlier versions and removed files of {path_text(path)}:"
+        f" collective trash empty {quote(path_text(path))} --versions"
     )
+
+
+def _hiding(reader: Reader, old: DataStore, path: bytes) -> list[str]:
+    """The paths of the nested DataStores that keep `trash empty` from reaching a path of `old`, the innermost first."""
+    nested = (one for one in reader.own_datastores() if one.path.startswith(old.path + b"/"))
+    found = []
+    for store in sorted((one for one in nested if path_covers(one.path, path)), key=lambda one: -len(one.path)):
+        made_from = {folder.store.feed_id for folder, _ in former_places(reader, store, b"")}
+        if old.feed_id in made_from and not store.limits.append_only:
+            break
+        found.append(path_text(store.path))
+    return found
 
 
 def revoke(

@@ -79,9 +79,10 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
     host, port = parse_host_port(config.server)
     host = host.removesuffix(".")  # no certificate names it with the dot
     trusted, begins_with_tls = ssl.create_default_context(), port == TLS_PORT or config.security == "tls"
+    server: smtplib.SMTP | None = None  # until its greeting
     try:
         if begins_with_tls:
-            server: smtplib.SMTP = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
+            server = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
         else:
             server = smtplib.SMTP(host, port, timeout=TIMEOUT_SECONDS)
         with closing(server):
@@ -96,7 +97,7 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
         hint = SMTP_HINTS.get(type(error), "")
         if getattr(error, "smtp_code", 0) == SMTP_LOGIN_REQUIRED and not config.user:
             hint = "set user and password_file"
-        elif isinstance(error, smtplib.SMTPServerDisconnected) and not begins_with_tls:
+        elif isinstance(error, smtplib.SMTPServerDisconnected) and server is None and not begins_with_tls:
             hint = 'if that port has TLS from the first byte, set "security": "tls"'
         raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:

@@ -204,12 +204,14 @@ def inodes_below(
 
 
 def with_history(
-    writer: FeedWriter, store: DataStore, inodes: Sequence[int], last_seq: int, *, removed_only: bool
+    writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, last_seq: int, *, removed_only: bool
 ) -> list[int]:
-    """Those of the inodes that have a content which ended by that entry, in order. `removed_only`: and are removed."""
+    """Those of the inodes (None: of all) that have a content which ended by that entry, in order. `removed_only`: and
+    are in the trash, as `ended` sees it."""
+    among = "?2 = 'null'" if inodes is None else "inode IN (SELECT value FROM json_each(?2))"
     return writer.database.column(
-        "SELECT DISTINCT inode FROM history h WHERE store = ?1 AND inode IN (SELECT value FROM json_each(?2))"
-        f" AND replaced_change < ?3 AND (NOT ?4 OR {_REMOVED_BY} < ?3) ORDER BY inode",
+        f"SELECT DISTINCT inode FROM history h WHERE store = ?1 AND {among}"
+        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3) ORDER BY inode",
         store.store_number,
         json.dumps(inodes),
         (last_seq + 1) * CHANGES_PER_SEQ,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -61,14 +62,15 @@ class TrashService:
         reply = control_pb2.EmptyTrashReply()
         heads = {one.feed_id: one.head for one in request.up_to} or self.catalog.reader.heads()
         places = [(store, folder, ROOT_NUMBER) for store, folder in self._named(request.path)]
-        for store, folder, top in await asyncio.to_thread(self._former_folders, places):
-            if request.with_versions:  # they may be earlier versions of files that exist
-                places.append((store, folder, top))
-            else:
-                reply.notes.append(
-                    f"{path_text(store.path_before)} keeps files from the time before --from-folder, and their space"
-                    " stays used; --versions gives those up too"
-                )
+        former = await asyncio.to_thread(self._former_folders, places)
+        if request.with_versions:  # they may be earlier versions of files that exist
+            places += former
+        else:
+            reply.notes.extend(
+                f"{path_text(path)} keeps files from the time before --from-folder, and their space stays used;"
+                " --versions gives those up too"
+                for path in sorted({store.path_before for store, _, _ in former})
+            )
         selected, reply.selection = await asyncio.to_thread(
             self._select, places, heads, with_versions=request.with_versions
         )
@@ -95,16 +97,19 @@ class TrashService:
     def _select(
         self, places: Sequence[_Place], heads: Mapping[bytes, feed_pb2.Position], *, with_versions: bool
     ) -> tuple[list[list[int] | None], bytes]:
-        """The inodes at and below each place (None: all), and a hash of those with an earlier content at `heads`."""
+        """The inodes at and below each place (None: all), and a hash of those with an earlier content at `heads`.
+        Where places overlap, the first has the inode."""
         writer, selected, digest = self.catalog.writer, list[list[int] | None](), blake3()
+        taken = defaultdict[bytes, set[int]](set)
         for store, folder, top in places:
-            is_whole = not folder and top == ROOT_NUMBER
-            inodes = (
-                None if is_whole else release.inodes_below(writer, store, folder, with_backups=with_versions, top=top)
-            )
+            inodes = None
+            if folder or top != ROOT_NUMBER:
+                below = release.inodes_below(writer, store, folder, with_backups=with_versions, top=top)
+                inodes = [inode for inode in below if inode not in taken[store.feed_id]]
+                taken[store.feed_id].update(inodes)
             selected.append(inodes)
             if head := heads.get(store.feed_id):
-                meant = inodes and release.with_history(writer, store, inodes, head.seq, removed_only=not with_versions)
+                meant = release.with_history(writer, store, inodes, head.seq, removed_only=not with_versions)
                 digest.update(store.feed_id + json.dumps(meant).encode())
         return selected, digest.digest()
 
@@ -133,12 +138,7 @@ class TrashService:
                 is_named = any(path_covers(at, b"/" + old.path(reader)) for at in named)
                 if not is_named and not old.store.limits.append_only and old.has_history(reader, path):
                     found.append((old.store, path, old.number))
-        outermost = list[_Place]()  # nested DataStores may lead to the same folder
-        for store, path, top in sorted(found, key=lambda place: len(place[1])):
-            beside = (at for one, at, number in outermost if (one.feed_id, number) == (store.feed_id, top))
-            if not any(not at or path_covers(at, path) for at in beside):
-                outermost.append((store, path, top))
-        return outermost
+        return found
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
         """Own DataStores at and below a path, deleted ones too; and those that it lies in, with the rest of the path.
