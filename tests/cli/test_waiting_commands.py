@@ -30,7 +30,7 @@ def test_a_command_waits_for_the_backlog_of_mounts_first(
     for module in (names, trash):
         monkeypatch.setattr(module, "current_folder", Mock)
     assert not CliRunner().invoke(command, words, catch_exceptions=False).exit_code
-    flush, _ = (call.args[0] for call in control.call.await_args_list)
+    flush = control.call.await_args_list[-2].args[0]  # just before the request
     assert flush.awaits_backlog
     assert flush.names_only == (command is trash.list_)
     assert b"/a/b" in flush.paths
