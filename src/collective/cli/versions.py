@@ -228,18 +228,32 @@ def pending(
             count += _discard(home, refused)
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
-    queue = _list_pending(home)
+    _print_pending(home, unsent_journals, numbers, all_refused=every, is_incomplete=bool(unreadable))
+    check_journal_disk(home.mounts)
+
+
+def _print_pending(
+    home: HomeFolder,
+    unsent_journals: Sequence[UnsentJournal],
+    numbers: Sequence[int],
+    *,
+    all_refused: bool,
+    is_incomplete: bool,
+) -> None:
+    """List what is pending; with `numbers` or `all_refused`, only what `--discard` would drop."""
+    queue, is_dry_run = _list_pending(home), bool(numbers) or all_refused
     changes, unlisted = list(queue.changes), queue.unlisted_waiting + queue.unlisted_refused
     journals = [journal for journal in unsent_journals if journal.reason]
-    if discarded:
-        numbers, unlisted = numbers or _refused(queue), queue.unlisted_refused if every else 0
+    if is_dry_run:
+        numbers, unlisted = numbers or _refused(queue), queue.unlisted_refused if all_refused else 0
         changes = [change for change in changes if change.number in numbers and change.state == "refused"]
         journals = [_only(journal, numbers) for journal in journals if discardable(journal).intersection(numbers)]
         _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
     unsent = [row for journal in journals for row in _unsent_dicts(journal)]
     under_way = sum(journal.changes for journal in unsent_journals if not journal.reason)
     result = {"pending": [*(_change_dict(change) for change in changes), *unsent], "on_the_way": under_way}
-    print_result(result | ({"incomplete": True} if unreadable else {}) | ({"unlisted": unlisted} if unlisted else {}))
+    result |= {"incomplete": True} if is_incomplete else {}
+    print_result(result | ({"unlisted": unlisted} if unlisted else {}))
     for change in changes:
         reason = f": {change.reason}" if change.reason else ""
         path = exact_text(change.path)
@@ -250,9 +264,8 @@ def pending(
         say_lines(unsent_lines(journal))
     if not changes and not journals:
         on_the_way = f" {format_unsent(under_way)} of mounts on the way." if under_way else ""
-        verdict = "Whether anything is held up is not known." if unreadable else "Nothing is held up."
-        say("Nothing would be discarded." if discarded else verdict + on_the_way)
-    check_journal_disk(home.mounts)
+        verdict = "Whether anything is held up is not known." if is_incomplete else "Nothing is held up."
+        say("Nothing would be discarded." if is_dry_run else verdict + on_the_way)
 
 
 def _save(folder: Path) -> None:
