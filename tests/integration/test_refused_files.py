@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, wait_for
 
 from collective.catalog.commit.outbox import PENDING_LISTED
 from collective.cli import versions
@@ -19,6 +19,19 @@ from collective.daemon.home_folder import HomeFolder
 pytestmark = pytest.mark.long
 
 WRITE = ("/media", "write", "bob@media.collective")
+
+
+def owner_and_writer(federation: Federation) -> tuple[Home, Home]:
+    """bob has made /media/folder in alice's DataStore."""
+    alice = federation.found("alice", storage="200MB")
+    bob = federation.join("bob", storage="200MB")
+    alice.start()
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    wait_for(lambda: not bob.run("mkdir", "/media/folder").code, "the right to write")
+    return alice, bob
 
 
 def files_in(folder: Path) -> dict[str, bytes] | None:
@@ -36,14 +49,7 @@ def files_in(folder: Path) -> dict[str, bytes] | None:
 def test_refused_files_can_be_copied_out_and_stored_again(
     federation: Federation, tmp_path: Path, cause: tuple[str, ...], undo: tuple[str, ...]
 ) -> None:
-    alice = federation.found("alice", storage="200MB")
-    bob = federation.join("bob", storage="200MB")
-    alice.start()
-    bob.start()
-    federation.connected()
-    alice.ok("datastore", "create", "/media", "--replicas", "1")
-    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
-    wait_for(lambda: not bob.run("mkdir", "/media/folder").code, "the right to write")
+    alice, bob = owner_and_writer(federation)
     media = tmp_path / "library/media"
     media.parent.mkdir()
     bob.ok("mount", media.parent)
@@ -70,13 +76,7 @@ def test_refused_files_can_be_copied_out_and_stored_again(
 
 
 def test_a_file_behind_a_full_list_is_counted_and_asked_about(federation: Federation, tmp_path: Path) -> None:
-    alice, bob = federation.found("alice", storage="200MB"), federation.join("bob", storage="200MB")
-    alice.start()
-    bob.start()
-    federation.connected()
-    alice.ok("datastore", "create", "/media", "--replicas", "1")
-    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
-    wait_for(lambda: not bob.run("mkdir", "/media/probe").code, "the right to write")
+    alice, bob = owner_and_writer(federation)
     bob.stop()
     alice.ok("datastore", "revoke", *WRITE)
     alice.stop()

@@ -191,7 +191,7 @@ def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder, inside: 
     path, first = store.path, ""
     if store.limits.append_only:
         path = b"/".join(filter(None, [old.store.path, old.path(reader), inside]))
-        if in_the_way := _hiding(reader, old.store, path):
+        if in_the_way := _datastores_in_the_way(reader, old.store, path):
             first = f"First rename {' and '.join(in_the_way)} to a path elsewhere, and afterwards back. "
     return (
         f"{first}This deletes them there, and all earlier versions and removed files of {path_text(path)}:"
@@ -199,7 +199,7 @@ def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder, inside: 
     )
 
 
-def _hiding(reader: Reader, old: DataStore, path: bytes) -> list[str]:
+def _datastores_in_the_way(reader: Reader, old: DataStore, path: bytes) -> list[str]:
     """The paths of the nested DataStores that keep `trash empty` from reaching a path of `old`, the innermost first."""
     nested = (one for one in reader.own_datastores() if one.path.startswith(old.path + b"/"))
     found = []

@@ -7,6 +7,8 @@ from typing import Any
 
 import click
 
+from collective.catalog.datastores import WAS_AT
+from collective.catalog.queries.former_folders import MADE_FROM
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
 from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of, stream
 from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
@@ -254,7 +256,7 @@ def _call_confirmed(
 
 
 def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
-    notes = (f"{key}={value}" for key, value in sorted(info.metadata.items()) if key not in ("made_from", "was_at"))
+    notes = (f"{key}={value}" for key, value in sorted(info.metadata.items()) if key not in (MADE_FROM, WAS_AT))
     return [*limit_lines(info), *notes]
 
 
