@@ -140,6 +140,42 @@ def test_a_removal_that_waits_for_the_mounts_does_not_follow_the_path(homes, tmp
     assert alice.ok("ls", "/media").out.split() == alice.ok("ls", "/old").out.split() == ["film"]
 
 
+def test_rm_spares_a_datastore_that_takes_a_free_path_meanwhile(homes, monkeypatch) -> None:
+    alice, place_of = homes[0], names.place_of
+
+    def rename_first(*arguments):
+        alice.ok("datastore", "rename", "/media", "/free")
+        return place_of(*arguments)
+
+    monkeypatch.setattr(names, "place_of", rename_first)
+    assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words("rm", "/free/film")).exception)
+    assert alice.ok("ls", "/free").out.split() == ["film"]
+
+
+def test_a_rename_moves_only_the_datastore_that_it_asked_about(homes, monkeypatch) -> None:
+    alice, bob = homes
+    alice.ok("datastore", "create", "/private")
+    bob.ok("datastore", "create", "/films")
+    bob.ok("datastore", "grant", "/films", "read", "alice@media.collective")
+    wait_for(lambda: alice.run("ls", "/films").code == 0, "alice to see bob's DataStore")
+
+    def swap(question: str) -> bool:
+        alice.ok("datastore", "rename", "/media", "/old")
+        alice.ok("datastore", "rename", "/private", "/media")
+        return True
+
+    monkeypatch.setattr(datastore, "confirmed", swap)
+    renamed = CliRunner().invoke(collective, alice._words("datastore", "rename", "/media", "/films"))
+    assert "has left its DataStore" in str(renamed.exception)
+    assert alice.ok("ls", "/").out.split() == ["films/", "media/", "old/"]
+
+
+def test_mkdir_makes_several_folders(homes) -> None:
+    alice, _ = homes
+    alice.ok("mkdir", "/media/a", "/media/a/inner", "/media/b")
+    assert sorted(alice.ok("ls", "-R", "/media").out.split()) == ["a/", "a/inner/", "b/", "film"]
+
+
 def test_a_put_goes_on_when_datastores_appear_that_take_none_of_its_files(homes, tmp_path: Path, monkeypatch) -> None:
     alice, read_tree = homes[0], put.read_tree
     alice.ok("datastore", "create", "/backups/alice")

@@ -10,14 +10,14 @@ import click
 from collective.catalog.datastores import WAS_AT
 from collective.catalog.queries.former_folders import MADE_FROM
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
-from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of, stream
+from collective.cli.calls import call, commit, list_datastores, locate, own_domain, own_path, place_of, stream
 from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
-from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable
+from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable, moved_error
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
@@ -249,10 +249,21 @@ def _call_confirmed(
     try:
         return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
     except Conflict as error:
-        if "--yes" not in error.hint or not confirmed(f"{error.message}. Have both?"):
+        if "--yes" not in error.hint:
             raise
+        asked_about = _own_id_at(home, request.path)
+        if not confirmed(f"{error.message}. Have both?"):
+            raise
+    if _own_id_at(home, request.path) != asked_about:
+        raise moved_error()
     request.may_move_others = True
     return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
+
+
+def _own_id_at(home: HomeFolder, path: bytes) -> bytes:
+    """The id of this member's DataStore that a path lies in, or b""."""
+    store, _ = locate(list_datastores(home), path, own_domain(home))
+    return store.feed_id if store else b""
 
 
 def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:

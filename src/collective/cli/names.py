@@ -13,6 +13,7 @@ from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, list_datastores, locate, place_of, places_of, stream
 from collective.cli.printing import fields_of, json_option, note, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
+from collective.core.errors import moved_error
 from collective.core.printable import exact_text
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
@@ -98,6 +99,8 @@ def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
             _print_removal(home, path, owner)
         else:
             store, _ = locate(stores, path, owner)
+            if store is None and locate(list_datastores(home), path, owner)[0]:
+                raise moved_error()
             commit(home, is_large=recursive, store_id=store.feed_id if store else b"", remove_path=removal)
 
 
@@ -132,10 +135,11 @@ def mv(source: str, destination: str) -> None:
 
 
 @click.command()
-@click.argument("address")
+@click.argument("addresses", nargs=-1, required=True)
 @click.option("-p", "parents", is_flag=True, help="Also create missing parent folders; no error when it exists.")
-def mkdir(address: str, parents: bool) -> None:
-    """Create a folder."""
+def mkdir(addresses: tuple[str, ...], parents: bool) -> None:
+    """Create folders."""
     home = current_folder()
-    path, owner = place_of(home, address)
-    commit(home, make_directory=control_pb2.MakeDirectory(path=path, owner=owner, mode=0o755, parents=parents))
+    for address in addresses:
+        path, owner = place_of(home, address)
+        commit(home, make_directory=control_pb2.MakeDirectory(path=path, owner=owner, mode=0o755, parents=parents))

@@ -157,3 +157,8 @@ def error_named(kind: str, message: str, hint: str = "") -> CollectiveError:
         if candidate.__name__ == kind:
             return candidate(message, hint)
     return CollectiveError(message, hint)
+
+
+def moved_error() -> Conflict:
+    """For a command whose path lies in another DataStore than when it began."""
+    return Conflict("the path has left its DataStore: one was renamed, made or deleted meanwhile", MOVED)

@@ -32,7 +32,7 @@ from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import MOVED, Conflict, NotFound, Refused
+from collective.core.errors import NotFound, Refused, moved_error
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
@@ -53,11 +53,6 @@ _COUNT_SHOWN = f"""{_WITH_STORES}
     SELECT (SELECT count(*) FROM staged) - (SELECT count(*) FROM staged WHERE number > ?1) - count(*)
     FROM staged INDEXED BY staged_by_store WHERE feed_id IN stores AND state = 'refused' AND number <= ?1 AND NOT shown
 """
-
-
-def moved_error() -> Conflict:
-    """For a command whose path lies in another DataStore than when it began."""
-    return Conflict("the path has left its DataStore: one was renamed, made or deleted meanwhile", MOVED)
 
 
 class JoinedTree:

@@ -20,10 +20,19 @@ from collective.catalog import DataStore, Node, Reader
 from collective.catalog.commit.outbox import REFUSED, WAITING
 from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import path_text
-from collective.catalog.queries.joined_tree import moved_error
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
-from collective.core.errors import MOVED, CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
+from collective.core.errors import (
+    MOVED,
+    CollectiveError,
+    Conflict,
+    Corrupt,
+    Full,
+    Misconfigured,
+    NotFound,
+    Refused,
+    moved_error,
+)
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.sizes import MIB
 from collective.core.spool import Spool
