@@ -675,11 +675,11 @@ def test_media_servers_hear_of_a_datastore_that_comes_or_goes_with_a_right(bench
     assert folders.next() == []
     datastores.grant(bench.alice.writer, b"/media", [feed_pb2.READ], carol)
     federation.sync()
-    assert folders.next() == [(b"/media", b"/media", True)]
+    assert folders.next() == [(b"/media", b"/media")]
     assert folders.next() == []
     revoke(bench.alice.writer, b"/media", [], carol, now=federation.clock.wall())
     federation.sync()
-    assert folders.next() == [(b"/media", b"/media", True)]
+    assert folders.next() == [(b"/media", b"/media")]
 
 
 def test_the_path_of_a_datastore_hides_no_file(bench: Bench) -> None:

@@ -16,6 +16,7 @@ from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.mount import media_servers
+from collective.daemon.runtime import SystemClock
 from collective.mount import MountSettings
 
 
@@ -24,7 +25,7 @@ def test_a_folder_without_a_readable_name_keeps_no_other_from_being_told(monkeyp
     told: list[str] = []
     monkeypatch.setattr(media_servers, "tell", lambda server, folders: told.extend(folders))
     server = MediaServerConfig(type="jellyfin", url="http://127.0.0.1:8096", seen_as="/data")
-    servers = media_servers.MediaServers([server], MountSettings(Path("/library")), lambda: None, SILENT)  # type: ignore[arg-type,return-value]
+    servers = media_servers.MediaServers([server], MountSettings(Path("/library")), lambda: None, SILENT, SystemClock())  # type: ignore[arg-type,return-value]
     folders = {"films/One", os.fsdecode(b"films/Am\xe9lie/extras"), os.fsdecode(b"films/\xc9t\xe9")}
     assert servers._tell(server, folders) == set()
     assert told == ["/data/films", "/data/films/One"]
@@ -41,7 +42,9 @@ async def test_a_silent_server_does_not_keep_a_mount_from_ending(monkeypatch: py
         url = f"http://127.0.0.1:{jellyfin.getsockname()[1]}"
         server = MediaServerConfig(type="webhook", url=url)
         reader = SimpleNamespace(close=lambda: None)
-        servers = media_servers.MediaServers([server], MountSettings(Path("/library")), lambda: reader, SILENT)  # type: ignore[arg-type,return-value]
+        servers = media_servers.MediaServers(
+            [server], MountSettings(Path("/library")), lambda: reader, SILENT, SystemClock()
+        )  # type: ignore[arg-type,return-value]
         running = asyncio.create_task(servers.run())
         servers.changed()
         asked, _ = await asyncio.to_thread(jellyfin.accept)

@@ -18,13 +18,18 @@ from support.writing import REFUSAL
 
 from collective.catalog import Catalog, VersionReference, datastores, maintenance
 from collective.catalog.commit import outbox
+from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.observe import SILENT
+from collective.daemon.mount.media_servers import MediaServers
+from collective.mount import MountSettings
 from collective.mount.files.traversal import BY_NAME, by_name, in_tree
 from collective.mount.merged.listing import Listed, merge_listings, name_key
 from collective.mount.merged.nearest import NearestVersion
-from collective.mount.merged.tree import REREAD_SECONDS, MergedPath, MergedTree
+from collective.mount.merged.origins import MergedPath
+from collective.mount.merged.tree import REREAD_SECONDS, MergedTree
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 FILE, FOLDER = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
@@ -75,6 +80,7 @@ FILM = b"Up (2009)"
         (b"", [{b"film.mkv": 9}, {b"film.mkv": 5}], {b"film.mkv": 1}),
         (b"", [{b"The Wire": -1}, {b"the wire": -1}], {b"The Wire": 2}),
         (b"", [{COMPOSED: -1}, {DECOMPOSED: -1}, {DECOMPOSED.upper(): -1}], {COMPOSED: 3}),
+        (b"", [{b"Film.mkv": 9, b"film.mkv": 9}, {b"FILM.mkv": 9, b"film.mkv": 9}], {b"Film.mkv": 2}),
         (b"", [{b"extras": -1}, {b"extras": 5}], {b"extras": 1}),
         (b"", [{b"\xff\xfe": 5}, {b"\xff\xfe": 5, b"\xff": 5}], {b"\xff\xfe": 2, b"\xff": 1}),
     ],
@@ -89,6 +95,7 @@ FILM = b"Up (2009)"
         "top",
         "case",
         "letters",
+        "case in one folder",
         "kinds",
         "no text",
     ],
@@ -343,6 +350,54 @@ def test_small_folders_do_not_push_a_large_one_out(homes: Homes, monkeypatch: py
     for path in paths:
         put(homes.carol, f"/media/{path}".encode())
     assert [ino in homes.tree._places for ino in [*map(homes.ino, paths)]] == [True, True, False, True]
+
+
+def test_an_expired_grant_hides_no_readable_file_while_its_owner_is_off(homes: Homes) -> None:
+    """Nothing arrives at carol's when it expires. A clock that is set back brings the DataStore back."""
+    clock = homes.federation.clock
+    end = int((clock.wall() + 60) * 1000)
+    revoke(homes.alice.writer, b"/media", [feed_pb2.READ], "*@media.collective", now=clock.wall())
+    datastores.grant(homes.alice.writer, b"/media", [feed_pb2.READ], "*@media.collective", valid_until=end)
+    put(homes.alice, b"/media/show/episode.mkv", b"alice's")
+    put(homes.alice, b"/media/show/extra.mkv")
+    put(homes.bob, b"/media/show/episode.mkv", b"bob's")
+    homes.federation.sync()
+
+    def seen() -> tuple[list[str], int]:
+        return homes.names("show"), homes.tree.get(homes.ino("show/episode.mkv")).size_bytes
+
+    assert seen() == (["episode.mkv", "extra.mkv"], len(b"alice's"))
+    clock.advance(61)
+    assert seen() == (["episode.mkv"], len(b"bob's"))
+    clock.jump(-30)
+    assert seen() == (["episode.mkv", "extra.mkv"], len(b"alice's"))
+
+
+def test_a_mount_says_why_it_refuses_its_whole_folder(homes: Homes) -> None:
+    tree = MergedTree(homes.carol.reader, [MergedPath(b"/media", "carol.media.collective")], homes.federation.clock)
+    assert not tree.trouble()
+    datastores.rename_datastore(homes.carol.writer, b"/media", b"/films")
+    assert tree.trouble().startswith("no DataStore at /media can be read from here; see them:")
+
+
+def test_media_servers_are_notified_when_the_merged_folder_comes_or_goes(homes: Homes) -> None:
+    """But not of its neighbours: they would scan the whole library."""
+    settings, reader = MountSettings(Path("/library"), merged=((b"/media/show", ""),)), homes.carol.reader
+    servers = MediaServers([], settings, lambda: reader, SILENT, homes.federation.clock)
+    folders = ChangedFolders(reader)
+
+    def notified() -> set[str]:
+        homes.federation.sync()
+        return set(servers._shown(reader, folders))
+
+    put(homes.bob, b"/media/show/episode.mkv")
+    notified()
+    put(homes.bob, b"/media/neighbour.mkv")
+    assert notified() == set()
+    for source, destination in (b"/media/show", b"/media/gone"), (b"/media/gone", b"/media/show"):
+        move = control_pb2.MovePath(source=source, destination=destination)
+        commit_path(homes.bob, operation_id(homes.bob.own_domain), move, "bob@media.collective")
+        assert notified() == {""}
 
 
 def test_datastores_inside_others_and_folders_in_them_are_joined(homes: Homes) -> None:

@@ -76,8 +76,12 @@ def oracle(home: Catalog) -> dict[Keys, Expected]:
                 versions[path, node.size_bytes].files.append(node)
 
     def add_children(path: Keys, folder: int) -> None:
-        for name, ino, _, _ in library.names(folder):
-            add(path, name, library.get(ino), [])
+        seen = set()
+        for name, ino, mode, size_bytes in library.names(folder):
+            if stat.S_ISDIR(mode) or (key_of(name), size_bytes) not in seen:
+                add(path, name, library.get(ino), [])
+            if not stat.S_ISDIR(mode):
+                seen.add((key_of(name), size_bytes))
 
     for store in sorted(home.reader.datastores(), key=lambda store: store.owner != home.own_domain):
         _, top, *below = store.path.split(b"/")

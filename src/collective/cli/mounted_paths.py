@@ -28,7 +28,8 @@ def hint_for_mounted(paths: Iterable[str]) -> str:
 
 def _library_paths(mountpoint: Path, names: Sequence[bytes]) -> Sequence[bytes]:
     """In a merged mount one for each home that has it. Raises: NotFound, Refused."""
-    from collective.mount.merged.tree import MergedPath, MergedTree  # loads the catalogue, half a second
+    from collective.mount.merged.origins import MergedPath
+    from collective.mount.merged.tree import MergedTree  # loads the catalogue, half a second
 
     home = current_home()
     for row in home.read_mounts():

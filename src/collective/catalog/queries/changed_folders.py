@@ -17,12 +17,10 @@ _ENTRIES = "SELECT parent, CAST(group_concat(inode || '/' || name, '/') AS BLOB)
 
 
 class ChangedFolder(NamedTuple):
-    """Its path in the joined tree, and by the DataStore's own path, as merged mounts show it. `is_whole`: all below
-    it came or went."""
+    """Its path in the joined tree, and by the DataStore's own path, as merged mounts show it."""
 
     shown_path: bytes
     own_path: bytes
-    is_whole: bool = False
 
 
 @dataclass
@@ -56,7 +54,7 @@ class ChangedFolders:
                 continue
             shown = self._reader.tree.shown_path(store)
             if not store.is_deleted:
-                roots[store.feed_id] = ChangedFolder(shown, store.path, is_whole=True)
+                roots[store.feed_id] = ChangedFolder(shown, store.path)
             before = self._seen.get(store.feed_id)
             if before is None or before.seq != feed.opened_seq:
                 now = self._seen[store.feed_id] = self._look(store, feed.opened_seq)

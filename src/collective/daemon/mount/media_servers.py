@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 from collective.catalog import Reader
 from collective.catalog.queries.changed_folders import ChangedFolders
+from collective.core.clock import Clock
 from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
@@ -26,6 +27,7 @@ from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.web_requests import call_web, read_secret
 from collective.mount import MountSettings, real_directory
+from collective.mount.merged.origins import MergedPath, Origins
 
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
@@ -43,8 +45,10 @@ class MediaServers:
     settings: MountSettings
     open_reader: Callable[[], Reader]
     observer: Observer
+    clock: Clock
     failures: dict[tuple[str, str], str] = field(default_factory=dict)  # by type and URL; written on the thread
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _tops: set[int] = field(default_factory=set)  # the folders that the top of a merged mount united at the last look
 
     def changed(self) -> None:
         """The library did."""
@@ -57,11 +61,15 @@ class MediaServers:
         reader = await asyncio.wrap_future(thread.submit(self.open_reader))
         try:
             folders = ChangedFolders(reader)
-            await asyncio.wrap_future(thread.submit(folders.next))
+
+            def look() -> set[str]:
+                return set(self._shown(reader, folders))
+
+            await asyncio.wrap_future(thread.submit(look))
             owed: list[set[str]] = [set() for _ in self.servers]
             while True:
                 await self._gather(has_owed=any(owed))
-                found = await asyncio.wrap_future(thread.submit(lambda: set(self._shown(folders))))
+                found = await asyncio.wrap_future(thread.submit(look))
                 for number, server in enumerate(self.servers):
                     owed[number] |= found
                     if owed[number]:
@@ -80,16 +88,19 @@ class MediaServers:
                     self._changed.clear()
                     await asyncio.sleep(QUIET_SECONDS)
 
-    def _shown(self, folders: ChangedFolders) -> Iterable[str]:
+    def _shown(self, reader: Reader, folders: ChangedFolders) -> Iterable[str]:
         """The changed folders, as paths within the mount."""
+        if paths := [MergedPath(*path) for path in self.settings.merged]:
+            before = self._tops
+            self._tops = {origin.ino for origin in Origins(reader, paths, self.clock).find() if not origin.names}
+            if self._tops != before:
+                yield ""
         for folder in folders.next():
             if not self.settings.merged:
                 yield os.fsdecode(folder.shown_path).lstrip("/")
             for top, _ in self.settings.merged:
                 if (folder.own_path + b"/").startswith(top.rstrip(b"/") + b"/"):
                     yield os.fsdecode(folder.own_path[len(top.rstrip(b"/")) :]).lstrip("/")
-                elif folder.is_whole and top.startswith(folder.own_path + b"/"):
-                    yield ""
 
     def _name(self, server: MediaServerConfig) -> str:
         """With host and port where several are of one type. The rest of a URL may be secret."""

@@ -45,7 +45,8 @@ from collective.mount.journal.directory import note_mountpoint
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, Sources
 from collective.mount.merged.nearest import NearestVersion
-from collective.mount.merged.tree import MergedPath, MergedTree
+from collective.mount.merged.origins import MergedPath
+from collective.mount.merged.tree import MergedTree
 from collective.mount.read.reader import ContentReader
 from collective.mount.writer import DRAIN_SECONDS, Writer
 from collective.net.calls import EVENTS
@@ -79,6 +80,7 @@ class _Parts:
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
     media: MediaServers | None = None
+    merged: MergedTree | None = None
     pauses: IdleBackoff = field(default_factory=IdleBackoff)  # of background work, until a program reads or writes
 
 
@@ -172,9 +174,11 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         background.append(group.create_task(restart_on_error(work, observer)))
 
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
-    media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
+    open_reader = partial(Reader.open, home.database, side.reader.own_domain)
+    media = MediaServers(servers, settings, open_reader, observer, parts.clock)
     parts.media = media
     names, preparation = _shown(side, settings, stack)
+    parts.merged = names if isinstance(names, MergedTree) else None
     space = ReadOnlySpace(side.reader, parts.clock).get if writer is None else writer.space
     library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
@@ -321,7 +325,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "bytes_by_member": parts.side.fetcher.bytes_by_member(),
         "paths": parts.side.data_paths(),
         "pending": writer.journal.unsettled_count if writer is not None else 0,
-        "trouble": writer.trouble if writer is not None else "",
+        "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),
     }

@@ -52,8 +52,13 @@ def merge_listings(folder: bytes, sources: Iterable[tuple[bytes, Iterable[Listed
     found: dict[bytes, Entry] = {}
     others: list[tuple[bytes, bytes, int, int]] = []  # key, owner, size and ino of files of another size than the first
     for owner, listing in sources:
+        seen: set[tuple[bytes, int]] = set()
         for name, ino, mode, size_bytes in listing:
             key, kind = name_key(name), stat.S_IFMT(mode)
+            if kind != stat.S_IFDIR:
+                if (key, size_bytes) in seen:
+                    continue  # two files of one folder are no copies of each other
+                seen.add((key, size_bytes))
             first = found.get(key)
             if first is None:
                 found[key] = Entry(name, kind, size_bytes, (ino,))

@@ -31,15 +31,15 @@ from typing import Any, NamedTuple, TypeVar
 
 from blake3 import blake3
 
-from collective.catalog import DataStore, Inline, Node, Reader, VersionReference, located
+from collective.catalog import Inline, Node, Reader, VersionReference
 from collective.catalog.models import path_text
-from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS
-from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
+from collective.catalog.tree.operations import MAX_DEPTH
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.mount.merged.listing import Entry, Listed, is_film, merge_listings, name_key
+from collective.mount.merged.origins import MergedPath, Origin, Origins, short_owner
 
 ROOT_INO = 1
 INO_BITS = 63
@@ -60,22 +60,6 @@ NOTHING_KNOWN: Mapping[int, Node] = MappingProxyType({})
 T = TypeVar("T")
 
 
-class MergedPath(NamedTuple):
-    """What is shown: the DataStores at and below a path, of one member's domain or of all (""); or a folder in one."""
-
-    path: bytes
-    owner: str = ""
-
-
-class _Origin(NamedTuple):
-    """A DataStore, or a folder in one. `names` is its path below the top of the merged tree."""
-
-    names: tuple[bytes, ...]
-    ino: int
-    owner: bytes
-    is_readable: bool  # else its key has not come yet
-
-
 class _Listed(NamedTuple):
     ino: int
     mode: int
@@ -89,7 +73,7 @@ class _Plan(NamedTuple):
     name: bytes
     place: tuple[bytes, ...]  # the keys of its path's names
     inos: tuple[int, ...]
-    origins: tuple[_Origin, ...]
+    origins: tuple[Origin, ...]
     states: tuple[tuple[int, ...], ...]
 
 
@@ -134,6 +118,7 @@ class MergedTree:
         self._reader = reader
         self._paths = paths
         self._clock = clock
+        self._shown = Origins(reader, paths, clock)
         self._places: dict[int, tuple[int, bytes]] = {}  # what was given out: ino -> (ino of the folder, key)
         self._folders: dict[int, _Folder] = {}
         self._large, self._small = _Budget(), _Budget()
@@ -157,8 +142,17 @@ class MergedTree:
     # ------------------------------------------------------------ what a mount asks
 
     def change_counter(self) -> int:
-        """Also grows when a large folder catches up: the folders in it were made of its old entries."""
-        return self._reader.change_counter() + self._large_rereads
+        """Also grows when a grant ends, and when a large folder catches up: the folders in it were made of its old
+        entries."""
+        return self._reader.change_counter() + self._shown.ends_passed() + self._large_rereads
+
+    def trouble(self) -> str:
+        """Why the whole folder is refused, with the remedy; else ""."""
+        try:
+            self._plan(ROOT_INO)
+        except CollectiveError as error:
+            return "; ".join(filter(None, [error.message, error.hint]))
+        return ""
 
     def root(self) -> Node:
         return self.get(ROOT_INO)
@@ -443,9 +437,7 @@ class MergedTree:
 
     def _read(self, plan: _Plan, counter: int, *, pauses: bool = False) -> _Folder:
         """Read and compare the names; with `pauses` in a thread beside the event loop's. Raises: CollectiveError."""
-        ranks = {
-            store.inode_prefix: (rank, _short_owner(store)) for rank, store in enumerate(self._reader.datastores())
-        }
+        ranks = {store.inode_prefix: (rank, short_owner(store)) for rank, store in enumerate(self._reader.datastores())}
         sources: list[tuple[int, bytes, Sequence[Listed]]] = []
         for ino in plan.inos:
             rank, owner = ranks[ino >> NUMBER_BITS]
@@ -463,41 +455,10 @@ class MergedTree:
         shown, keys = [name for name, _ in order], [key for _, key in order]
         return _Folder(plan, counter, entries, shown, keys, numbers, self._clock.monotonic())
 
-    def _origins(self) -> builtins.list[_Origin]:
-        """Where the DataStores show, in their order."""
-        found = []
-        for store in self._reader.datastores():
-            if store.is_deleted or not (store.readable or self._awaits_key(store)):
-                continue
-            top = located(store, ROOT_NUMBER)
-            for path, owner in self._paths:
-                if owner not in ("", store.owner):
-                    continue
-                if path_covers(path, store.path):
-                    names = tuple(filter(None, store.path[len(path.rstrip(b"/")) :].split(b"/")))
-                    found.append(_Origin(names, top, _short_owner(store), store.readable))
-                elif path_covers(store.path, path):
-                    with suppress(NotFound, Refused):
-                        below = path[len(store.path) :].strip(b"/").split(b"/")
-                        inside = self._inside(top, below) if store.readable else top  # which may have the folder
-                        found.append(_Origin((), inside, _short_owner(store), store.readable))
+    def _origins(self) -> builtins.list[Origin]:
+        found = self._shown.find()
         self._leading = _names_leading_to(found)
         return found
-
-    def _awaits_key(self, store: DataStore) -> bool:
-        """Whether its names were read here, and will be again when the newer key has come."""
-        feed = self._reader.feed(store.feed_id)
-        was_read = feed is not None and feed.opened_seq > 0
-        return was_read and self._reader.may_read_here(store.feed_id, self._clock.wall())
-
-    def _inside(self, ino: int, names: Sequence[bytes]) -> int:
-        """The folder at a path inside a DataStore. Raises: NotFound, Refused."""
-        for name in names:
-            node = self._reader.tree.lookup(ino, name)
-            if not node.is_directory or node.ino >> NUMBER_BITS != ino >> NUMBER_BITS:
-                raise NotFound("another DataStore stands there, or a file")
-            ino = node.ino
-        return ino
 
     # ------------------------------------------------------------ entries and their numbers
 
@@ -613,7 +574,7 @@ def _file_node(ino: int, first: Node) -> Node:
     return _new_tuple(Node, (ino, *first[1:8], 1, *first[9:]))
 
 
-def _names_leading_to(origins: Sequence[_Origin]) -> dict[int, list[bytes]]:
+def _names_leading_to(origins: Sequence[Origin]) -> dict[int, list[bytes]]:
     """By the number of the folder that has them."""
     found: dict[int, list[bytes]] = {}
     for origin in origins:
@@ -622,11 +583,6 @@ def _names_leading_to(origins: Sequence[_Origin]) -> dict[int, list[bytes]]:
             found.setdefault(ino, []).append(name)
             ino = _number(ino, name_key(name))
     return found
-
-
-def _short_owner(store: DataStore) -> bytes:
-    """What people call its owner."""
-    return store.owner.split(".")[0].encode()
 
 
 def _number(parent: int, key: bytes) -> int:

@@ -157,13 +157,18 @@ class ControlService:
         return {store.feed_id for store in reader.datastores() if reader.tree.shown_path(store) == store.path}
 
     def _returned_notes(self, in_place: set[bytes]) -> list[str]:
-        """Other members' DataStores that had given way to an own one, and have their paths again."""
-        returned = self._at_own_paths() - in_place
+        """Other members' DataStores that had given way to an own one, and have their paths again; the outermost."""
+        ids = self._at_own_paths() - in_place
+        returned = [
+            store
+            for store in self.catalog.reader.datastores()
+            if store.feed_id in ids and store.owner != self.catalog.own_domain and not store.is_deleted
+        ]
         return [
             f"{path_text(store.path)} now means the DataStore of {member_identity(store.owner)}: correct scripts that"
             " write there"
-            for store in self.catalog.reader.datastores()
-            if store.feed_id in returned and store.owner != self.catalog.own_domain and not store.is_deleted
+            for store in returned
+            if not any(store.path.startswith(outer.path + b"/") for outer in returned)
         ]
 
     def _displaced_notes(self, in_place: set[bytes], new: DataStore) -> list[str]:
