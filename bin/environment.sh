@@ -112,6 +112,30 @@ compile_pyfuse3() {
   CFLAGS="${CFLAGS-} -O0 -g0" install_locked "$venv/pyfuse3.lock" --no-deps
 }
 
+# build_environment PYTHON LOCKFILE FOLDER: it is built beside FOLDER and takes its place when it is complete. Running
+# processes still import from the old one, which also has to stay if a download fails.
+build_environment() {
+  local python=$1 lock=$2 target=$3 venv=$3.new script text
+  rm -rf "$venv"
+  "$python" -m venv --without-pip "$venv" || return 1
+  step "fetching the installer uv" fetch_installer
+  step "compiling pyfuse3, which connects to the kernel" compile_pyfuse3 "$lock" &&
+    step "installing the other packages" install_locked "$top/$lock" || {
+    say "the packages of $lock could not be installed; the lines above say why"
+    rm -rf "$venv"
+    return 1
+  }
+  rm -rf "$venv/installer" "$venv/pyfuse3.lock" "$target.old"
+  for script in "$venv"/bin/*; do # they name their interpreter by its path
+    if [ ! -L "$script" ] && grep -sqIF "${venv##*/}" "$script"; then
+      text=$(<"$script")
+      printf '%s\n' "${text//"${venv##*/}"/"${target##*/}"}" >"$script" || return 1
+    fi
+  done
+  if [ -e "$target" ]; then mv "$target" "$target.old" || return 1; fi
+  mv "$venv" "$target" && rm -rf "$target.old"
+}
+
 make_environment() {
   local name=$1 lock=$2 python stamp wanted missing index=
   venv="$top/.venv-$name"
@@ -137,15 +161,7 @@ make_environment() {
   # shellcheck disable=SC2086  # a list of names
   if [ -n "$missing" ]; then install_packages $missing || return 1; fi
   say "making the environment ${venv#"$top"/} with $("$python" --version) from $python (once)"
-  rm -rf "$venv"
-  "$python" -m venv --without-pip "$venv" || return 1
-  step "fetching the installer uv" fetch_installer
-  step "compiling pyfuse3, which connects to the kernel" compile_pyfuse3 "$lock" &&
-    step "installing the other packages" install_locked "$top/$lock" || {
-    say "the packages of $lock could not be installed; the lines above say why"
-    return 1
-  }
-  rm -rf "$venv/installer" "$venv/pyfuse3.lock"
+  build_environment "$python" "$lock" "$venv" || return 1
   "$venv/bin/python" -m compileall -q "$top/src" # for users who may not write there
   printf '%s\n' "$wanted" >"$stamp"
   exec 9>&-

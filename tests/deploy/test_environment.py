@@ -1,7 +1,8 @@
-"""`bin/environment.sh` chooses the Python that needs least."""
+"""`bin/environment.sh` chooses the Python that needs least, and keeps an environment until its successor is made."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -31,3 +32,30 @@ def test_the_distributions_python_is_preferred(who: str, chosen: str, tmp_path: 
         check=True,
     )
     assert done.stdout.strip() == (str(own) if chosen == "own" else chosen)
+
+
+MADE = """
+set -eu
+top=$2
+. "$1"
+missing_packages() { :; }
+fetch_installer() { :; }
+install_locked() { [ "$INDEX" = up ] && printf '#!%s\\nprint("new")\\n' "$venv/bin/python" >"$venv/bin/tool"; }
+make_environment run lock
+"""
+
+
+@pytest.mark.parametrize(("index", "works"), [("up", "new"), ("down", "old")])
+def test_an_environment_is_replaced_only_by_a_complete_one(index: str, works: str, tmp_path: Path) -> None:
+    """Processes that were started before a `git pull` still import from it."""
+    (tool := tmp_path / ".venv-run" / "bin" / "tool").parent.mkdir(parents=True)
+    tool.write_text("#!/bin/sh\necho old\n")
+    (tmp_path / "lock").touch()
+    (tmp_path / "src").mkdir()
+    made = subprocess.run(
+        ["bash", "-c", MADE, "bash", SCRIPT, tmp_path], env=os.environ | {"INDEX": index}, check=False
+    )
+    assert (made.returncode == 0) == (index == "up")
+    tool.chmod(0o755)
+    assert subprocess.check_output([tool], text=True).strip() == works
+    assert sorted(path.name for path in tmp_path.glob(".venv*")) == [".venv-run", ".venv-run.lock"]
