@@ -13,9 +13,10 @@ import pytest
 
 from collective.catalog.database import migrations
 from collective.catalog.database.connection import is_upgraded, open_for_reading, open_for_writing, upgrade_database
-from collective.catalog.database.migrations import SCHEMA_VERSION, backup_path
+from collective.catalog.database.migrations import backup_path
 from collective.core.errors import Full, Misconfigured
 from collective.core.observe import Field, Observer
+from collective.core.schema import SCHEMA_VERSION
 
 OLD = 5
 

@@ -10,6 +10,8 @@ from support.calendar import following
 from support.homes import Federation, Home, free_ports, wait_for
 from support.releases import RELEASES, prefix
 
+from collective.daemon.home_folder import OLDER_COORDINATOR
+
 FILM = bytes(range(256)) * 40_000  # 10 MB: two chunks
 
 
@@ -67,6 +69,25 @@ def test_a_release_and_today_in_one_federation(
         alice.ok("federation", "remove", "bob", "--now")
         wait_for(lambda: bob.run("put", tmp_path / "back", "/of-alice/late").code, "bob to be refused")
         reads(alice, "/of-alice/film", FILM + b"alice", tmp_path / "back")
+
+
+@pytest.mark.long
+def test_commands_say_that_the_coordinator_was_not_restarted(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice", prefix=prefix(RELEASES[1], tmp_path / "release"))
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.prefix = []
+    alice.ok("mkdir", "/media/@eaDir")
+    alice.ok("rm", "/media/@eaDir@alice.media.collective")
+    assert OLDER_COORDINATOR in alice.run("pin", "/media").err
+    assert (
+        OLDER_COORDINATOR in alice.ok("datastore", "grant", "/media", "read", "*@media.collective", "--until", "1d").err
+    )
+    assert OLDER_COORDINATOR in alice.run("status").out
+    assert alice.run("health").code
+    alice.stop()
+    alice.start()
+    assert OLDER_COORDINATOR not in alice.run("status").out + alice.run("ls", "/nothing").err
 
 
 @pytest.mark.long

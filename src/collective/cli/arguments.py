@@ -21,7 +21,7 @@ from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
 from collective.core.unsent_count import LISTED_CHANGES, format_unsent
-from collective.daemon.home_folder import HomeFolder, default_home
+from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder, default_home
 
 if TYPE_CHECKING:
     from collective.daemon.home import Home
@@ -61,6 +61,12 @@ def current_folder() -> HomeFolder:
         context.meta["foreign_home"] = True  # a command may ask for its home several times
         note(f"this home belongs to another user, who may not use files that root makes in it: sudo -u '#{owner}' …")
     return home
+
+
+def note_older_coordinator(consequence: str) -> None:
+    """Warn if the home's coordinator was not restarted since an upgrade."""
+    if current_folder().has_older_coordinator():
+        note(f"{OLDER_COORDINATOR}, and {consequence}: restart it, and repeat the command")
 
 
 def note_other_home(remedies: Iterable[str]) -> None:

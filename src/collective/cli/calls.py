@@ -118,8 +118,8 @@ def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
 
 def member_domains(home: HomeFolder) -> set[str]:
     """Of all members that the home knows, removed ones too."""
-    if home.client_name:  # it has no member list; removed members are no peers, and may still own DataStores
-        owners = {member_domain(store.owner) for store in list_datastores(home)}
+    if home.client_name or home.has_older_coordinator():  # no database that this program reads
+        owners = {member_domain(store.owner) for store in list_datastores(home)}  # removed members are no peers
         status = read_status(home)
         return {status["address"].rpartition("@")[2], *(peer["member"] for peer in status["peers"]), *owners}
     from collective.daemon.home import Home  # loads the catalogue, half a second

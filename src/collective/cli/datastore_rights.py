@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from collective.cli.arguments import current_home, plain_path, shown_name
+from collective.cli.arguments import current_home, note_older_coordinator, plain_path, shown_name
 from collective.cli.calls import call, place_of
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, note, print_result
@@ -52,6 +52,8 @@ def grant(path: str, rights: str, subject: str, until: str) -> None:
         valid_until_milliseconds=_until_milliseconds(until),
     )
     reply = call(home, request, control_pb2.GrantRightsReply)
+    if until:
+        note_older_coordinator("does not shorten earlier grants")
     note(*reply.notes)
     print_result({"path": path, **grant_dict(reply.grant)}, [f"Granted in {path}: {grant_line(reply.grant)}"])
 

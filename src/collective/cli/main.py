@@ -9,6 +9,7 @@ import re
 import sys
 import traceback
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 
@@ -112,6 +113,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if os.environ.get("COLLECTIVE_DEBUG") and not isinstance(error, CollectiveError):
             traceback.print_exc()
         print_error(explained := _explain(error, words))
+        if isinstance(error, CollectiveError):
+            from collective.cli.arguments import note_older_coordinator
+
+            with _context_of(words), suppress(CollectiveError):  # the error may be that there is no home
+                note_older_coordinator("may be the cause")
         if any(word.partition("=")[0] == "--home" for word in words):
             from collective.cli.arguments import note_other_home
 

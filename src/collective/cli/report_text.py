@@ -11,7 +11,7 @@ from collective.cli.times import shown_minute
 from collective.core.errors import FORWARDS_NOTHING, Refused
 from collective.core.sizes import format_count, format_size, format_watched
 from collective.daemon.commands.control import open_control
-from collective.daemon.home_folder import HomeFolder
+from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder
 from collective.daemon.runtime import run
 from collective.health import Finding, verdict
 from collective.health.finding import CHECKING
@@ -44,6 +44,13 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
         for store in document["datastores"]:
             if store["survives"].startswith("any"):  # only a running coordinator knows which homes have left
                 store["survives"] = ""
+    elif home.has_older_coordinator():
+        message = f"{OLDER_COORDINATOR}: put, get and new mounts fail"
+        findings = [
+            Finding("warning", message, "restart it", "coordinator-older"),
+            *map(Finding.read, document["findings"]),
+        ]
+        document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
     return _complete(document)
 
 

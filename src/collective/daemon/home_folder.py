@@ -22,6 +22,7 @@ from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
 from collective.core.processes import continue_line, is_suspended, process_start
+from collective.core.schema import has_older_schema
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
 
@@ -29,6 +30,7 @@ EMBEDDED_NODE = "node-01"  # the one that a coordinator starts itself
 ADDITIONS = "additions.json"  # in `unfinished`: the files to delete if its move into the home is interrupted
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
+OLDER_COORDINATOR = "the coordinator from before the upgrade still runs"
 LOCK_WAIT_SECONDS = 5.0  # a command holds the lock for well under a second
 LOCK_POLL_SECONDS = 0.05
 BUCKET_HINT = (
@@ -280,6 +282,10 @@ class HomeFolder:
             except OSError:
                 return 0
             return int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
+
+    def has_older_coordinator(self) -> bool:
+        """Whether the running coordinator is of an earlier release: it was not restarted since an upgrade."""
+        return bool(self.listening_process()) and has_older_schema(self.database)
 
     def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, Any]]:
         """The status records of the home's running mounts. Records of ended processes are deleted, unless the kernel

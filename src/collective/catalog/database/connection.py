@@ -34,11 +34,12 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from collective.catalog.database.damage import record_damage
-from collective.catalog.database.migrations import SCHEMA_VERSION, migrate
+from collective.catalog.database.migrations import migrate
 from collective.catalog.database.wal_index import create_wal_index, map_header
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
+from collective.core.schema import SCHEMA_VERSION
 from collective.wire import feed_pb2
 
 BUSY_MILLISECONDS = 10_000

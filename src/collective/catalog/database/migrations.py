@@ -14,10 +14,10 @@ from pathlib import Path
 
 from collective.core.errors import Full, Misconfigured
 from collective.core.observe import SILENT, Observer
+from collective.core.schema import SCHEMA_VERSION
 from collective.core.sizes import MIB, format_size
 from collective.core.whole_files import sync_folder
 
-SCHEMA_VERSION = 14
 READABLE_SINCE = 9  # raise it with a migration that takes away what readers of the schema before it use
 FIRST_VERSION = 5  # of the first release, which schema.sql makes; migration-N.sql leads to schema N
 SPARE_BYTES = 16 * MIB
