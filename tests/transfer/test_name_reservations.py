@@ -56,6 +56,22 @@ def test_a_name_is_reserved_for_one_operation() -> None:
     assert leases.ask(1, HERE, 0.0).granted
 
 
+def test_a_dead_mounts_reservation_yields_to_its_own_home_alone() -> None:
+    """The mount may have journalled the operation, so other members still have to wait for it."""
+    names, closed = NameReservations(LeaseTable()), []
+    lost, again, hers = creation("bob"), creation("bob"), creation("carol")
+    assert names.reserve(STORE, lost.operation, 0.0, lambda: bool(closed))
+
+    def is_blocked(change: Staged) -> bool:
+        with names.committing(STORE, [change]) as reserved:
+            return bool(reserved)
+
+    assert is_blocked(again)
+    closed.append(True)
+    assert is_blocked(hers)
+    assert not is_blocked(again)
+
+
 def test_what_is_being_committed_is_not_reserved() -> None:
     """The tree does not show it yet. When the commit fails, its reservation stays for the next attempt."""
     names = NameReservations(LeaseTable())

@@ -7,13 +7,16 @@ later, in order with its other changes.
 
 Until then nothing else is put under that name (`committing`), and no mount gets the lease on the directory
 (`LeaseTable.begin`), under which it could make the name from memory.
+
+A mount that dies between reserving and journalling never sends its operation. Once its connection is closed, a
+reservation therefore yields to the same member's next operation on that name.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -39,6 +42,7 @@ class _Reservation:
     place: tuple[int, bytes]
     made: int
     until: float
+    is_orphaned: Callable[[], bool]
 
     @property
     def directory(self) -> Directory:
@@ -62,9 +66,15 @@ class NameReservations:
     def __len__(self) -> int:
         return len(self._reservations)
 
-    def reserve(self, store_id: bytes, operation: feed_pb2.TreeOperation, now: float) -> bool:
+    def reserve(
+        self,
+        store_id: bytes,
+        operation: feed_pb2.TreeOperation,
+        now: float,
+        is_orphaned: Callable[[], bool] = lambda: False,
+    ) -> bool:
         """Reserve the name that the operation makes, which is free in the committed tree. May be repeated. False:
-        another operation has it, or its writer has too many."""
+        another operation has it, or its writer has too many. `is_orphaned`: whether its connection is closed."""
         place = new_name(operation)
         assert place is not None, "it makes a name"
         id_ = operation.id.writer, operation.id.random
@@ -74,7 +84,7 @@ class NameReservations:
         if id_ in self._reservations or self._counts[id_[0]] >= NAMES_PER_MEMBER:
             return False
         reservation = self._reservations[id_] = _Reservation(
-            store_id, place, operation.create.inode, now + RESERVED_SECONDS
+            store_id, place, operation.create.inode, now + RESERVED_SECONDS, is_orphaned
         )
         self._holders[store_id, place] = id_
         self._counts[id_[0]] += 1
@@ -82,6 +92,14 @@ class NameReservations:
             self._made.add((id_[0], store_id, reservation.made))
         self._leases.begin((reservation.directory,))
         return True
+
+    def end_orphaned(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+        """End a reservation of the operation's new name that its writer has orphaned for another operation."""
+        holder = self._holders.get((store_id, new_name(operation) or (0, b"")))
+        if holder is None or holder[0] != operation.id.writer or holder[1] == operation.id.random:
+            return
+        if self._reservations[holder].is_orphaned():
+            self.end(*holder)
 
     def is_taken(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> bool:
         """Whether the name that the operation makes is reserved for another one."""
@@ -133,6 +151,8 @@ class NameReservations:
     def committing(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[ReservedNames]:
         """Wraps one commit, and yields the reservations on the names that its operations create. During the block these
         names cannot be newly reserved; if it succeeds, the operations' own reservations end."""
+        for change in operations if self._reservations else ():
+            self.end_orphaned(store_id, change.operation)
         places = {place for change in operations if (place := new_name(change.operation)) is not None}
         names = {(store_id, place) for place in places}
         self._committing |= names

@@ -7,7 +7,7 @@ no reservation submits the creation as a compare-and-set change, whose outcome h
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.preconditions import CommitView, Violation, find_present_obstacle
@@ -33,9 +33,11 @@ class ReservationService:
         self._clock = submit.catalog.clock
         self._timer: asyncio.TimerHandle | None = None
 
-    def reserve(self, member: str, request: submit_pb2.ReserveNameRequest) -> submit_pb2.ReserveNameReply:
-        """Reserve the operation's name for the next seconds, if it can be. Raises: Refused, NotFound (no such
-        DataStore)."""
+    def reserve(
+        self, member: str, request: submit_pb2.ReserveNameRequest, is_closed: Callable[[], bool] = lambda: False
+    ) -> submit_pb2.ReserveNameReply:
+        """Reserve the operation's name for the next seconds, if it can be. `is_closed` tells that of the request's
+        connection. Raises: Refused, NotFound (no such DataStore)."""
         store_id, operation, reservations = request.store_id, request.operation, self._submit.reservations
         verify_operation(submit_pb2.StagedOperation(operation=operation), member)
         if operation.WhichOneof("change") not in ("create", "link"):
@@ -53,12 +55,13 @@ class ReservationService:
         view = CommitView(reader, check_readable(store, reader.own_domain))
         if not self._is_allowed(member, view, request):
             return submit_pb2.ReserveNameReply()
+        reservations.end_orphaned(store_id, operation)
         if reservations.is_taken(store_id, operation):
             return submit_pb2.ReserveNameReply(taken=True)
         now = self._clock.monotonic()
         if reservations.is_handed_over(store_id, operation, now):
             return submit_pb2.ReserveNameReply()
-        granted = self._is_free(member, view, request) and reservations.reserve(store_id, operation, now)
+        granted = self._is_free(member, view, request) and reservations.reserve(store_id, operation, now, is_closed)
         if granted and self._timer is None:
             self._end_old()
         return submit_pb2.ReserveNameReply(granted=granted)
@@ -97,7 +100,9 @@ def reservation_handlers(service: ReservationService) -> Mapping[int, DataHandle
         if len(body) > REQUEST_BYTES:
             raise Refused(f"a question of {len(body)} bytes for a name")
         request = submit_pb2.ReserveNameRequest.FromString(bytes(body))
-        return service.reserve(caller.peer.member_domain, request).SerializeToString()
+        return service.reserve(
+            caller.peer.member_domain, request, lambda: caller.connection.is_closed
+        ).SerializeToString()
 
     def at_once(caller: DataCaller, head: bytes, body: memoryview, out: memoryview) -> ShortReply:
         return reserve(caller, body), 0
