@@ -304,6 +304,18 @@ def test_a_friend_pins_and_meets_a_quota(homes: tuple[Home, Home], tmp_path: Pat
     wait_for(lambda: bob.run("put", tmp_path / "film", "/media/bobs").code == 0, "the quota to end")
 
 
+def test_an_open_file_without_a_name_is_no_change_on_the_way(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    check_mounting()
+    alice, _ = homes
+    (library := tmp_path / "library").mkdir()
+    alice.ok("mount", library)
+    with open(library / "media/temporary", "wb", buffering=0) as file:
+        os.unlink(file.name)
+        file.write(b"never sent")
+        (library / "media/film").read_bytes()  # so that the mount's report is known to be a later one
+        wait_for(lambda: any(one["reads"] and not one["pending"] for one in alice.status()["mounts"]), "an all-clear")
+
+
 def test_a_friend_mounts_while_the_owner_is_away(homes: tuple[Home, Home], tmp_path: Path) -> None:
     check_mounting()
     alice, bob = homes

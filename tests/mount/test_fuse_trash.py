@@ -108,6 +108,21 @@ async def test_a_note_lies_in_the_datastore_of_its_file_alone(need_fuse: None, t
         await away(work)
 
 
+async def test_a_note_that_follows_its_file_is_stored_beside_it(need_fuse: None, tmp_path: Path) -> None:
+    """As calibre writes it."""
+    library, trash = tmp_path / "mount", tmp_path / "mount" / ".Trash-0"
+
+    def work() -> None:
+        for store in ("media", "backups"):
+            (library / store / "book").write_text(store)
+            os.rename(library / store / "book", trash / "files" / store)
+            (trash / "info" / f"{store}.trashinfo").write_text("[Trash Info]")
+            assert {f"{store}/files/{store}", f"{store}/info/{store}.trashinfo"} <= set(names_in_datastores(library))
+
+    async with serving(tmp_path, "--uvloop"):
+        await away(work)
+
+
 async def test_emptying_the_trash_as_gnome_and_kde_do(need_fuse: None, tmp_path: Path) -> None:
     library, trash = tmp_path / "mount", tmp_path / "mount" / ".Trash-0"
 

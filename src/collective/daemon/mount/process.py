@@ -324,7 +324,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "reads_from_memory": parts.reader.statistics.reads - parts.reader.statistics.waited,
         "bytes_by_member": parts.side.fetcher.bytes_by_member(),
         "paths": parts.side.data_paths(),
-        "pending": writer.journal.unsettled_count if writer is not None else 0,
+        "pending": writer.write_back.unsent_records() if writer is not None else 0,
         "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),

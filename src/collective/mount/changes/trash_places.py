@@ -4,7 +4,8 @@ A program writes the note `info/NAME.trashinfo` first, and renames the file to `
 the file's path, so only readers of that file's DataStore may get it. Until the rename shows which one that is, the note
 is a draft: an open file without a name in any DataStore, which only this mount shows. `directorysizes` is a cache that
 names trashed folders of all DataStores, and stays a draft. Rust's crate `trash` reserves `files/NAME` with an empty
-file or folder, a placeholder, and renames over it: that is a draft too. Drafts end with the mount.
+file or folder, a placeholder, and renames over it: that is a draft too. Drafts end with the mount. calibre
+renames first: a note that follows at once is stored beside that file.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from collective.catalog.models import Inline, Node
 from collective.catalog.tree.namespace import NUMBER_BITS, ROOT_INO
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overrides import RetainedInode
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.operations import InodeNumbers, NewInode
 from collective.mount.changes.trash import FILES, INFO, TOP, is_trash, trash_folder
@@ -34,6 +36,7 @@ DRAFT_NAMES = {TOP: re.compile(b"directorysizes" + TEMPORARY), INFO: re.compile(
 COPY_REFUSED = "a file gets into the trash by a rename, which keeps it in its DataStore"
 APPEND_ONLY_REFUSED = "an append-only DataStore has no trash: a file could not be put back, nor its note removed"
 MOST_DRAFTS = 256  # a program has one or two at a time; the others are of programs that died
+LATE_NOTE_SECONDS = 10  # a later note of that name may be about another file, in another DataStore
 MOST_NOTE_BYTES = 1 << 16  # the longest path, escaped, has 12 KiB
 
 
@@ -66,6 +69,7 @@ class TrashPlaces:
         self._numbers = numbers
         self._wall_ns = wall_ns
         self._handles: dict[int, int] = {}  # by the ino of a draft
+        self._notes_due = BoundedMap[Entry, int](MOST_DRAFTS)  # of files that came without one -> until when, in ns
 
     def existing(self, parent_ino: int, name: bytes) -> int:
         """The directory in which a name stands: `parent_ino` itself unless that shows a trash. Raises: NotFound."""
@@ -92,6 +96,8 @@ class TrashPlaces:
         note = folder.sibling(INFO), name + NOTE_SUFFIX
         if folder.part == FILES and note in self._trash.drafts and real >> NUMBER_BITS == beside >> NUMBER_BITS:
             await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
+        elif folder.part == FILES and old_name and note not in self._trash.drafts:
+            self._notes_due[note] = self._wall_ns() + LATE_NOTE_SECONDS * 10**9
         return real
 
     def _is_append_only(self, ino: int) -> bool:
@@ -110,11 +116,15 @@ class TrashPlaces:
         return ino
 
     def _folder_of_note(self, parent_ino: int, name: bytes) -> int:
-        """The real folder of the stored note that has this name, or that a file of this temporary name will replace; 0
-        without one."""
-        if trash_folder(parent_ino).part == INFO:
+        """The real folder of the stored note that has this name, or that a file of this temporary name will replace;
+        else of the file that has just come without that note; else 0."""
+        folder, stem = trash_folder(parent_ino), name.rpartition(NOTE_SUFFIX)[0]
+        if folder.part == INFO:
             with suppress(NotFound):
-                return self._trash.folder_with(parent_ino, name.rpartition(NOTE_SUFFIX)[0] + NOTE_SUFFIX)
+                return self._trash.folder_with(parent_ino, stem + NOTE_SUFFIX)
+            if self._wall_ns() < self._notes_due.get((parent_ino, stem + NOTE_SUFFIX), 0):
+                with suppress(NotFound):
+                    return self._trash.folder_with(folder.sibling(FILES), stem)
         return 0
 
     # ------------------------------------------------------------------ drafts

@@ -110,6 +110,10 @@ class WriteBack:
         failing = [queue.failure for queue in queues if queue.failure is not None]
         return next((error.message for error in (*left, *self._flusher.failures.values(), *failing)), "")
 
+    def unsent_records(self) -> int:
+        """The journal's live records; 0 if nothing is left to send. Those of files without a name never are."""
+        return self.journal.unsettled_count if any(self._queues.values()) or any(self.unsent()) else 0
+
     def unsent(self) -> Iterator[UnsentChange]:
         """The changes that the library does not show yet, contents first."""
         hung = self._uploads.hung()
