@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
-from support.homes import Federation, Home, free_ports, wait_for
+from support.homes import Federation, Home, flip_a_byte, free_ports, wait_for
 
 from collective.catalog import Reader
 from collective.daemon import joining
@@ -360,3 +360,20 @@ def test_a_node_and_a_client_move_to_another_member_after_one_yes(federation: Fe
     os.close(keyboard)
     os.close(terminal)
     assert machine.status()["address"] == "coord@bob.media.collective"
+
+
+@pytest.mark.long
+def test_a_node_with_the_only_remains_of_a_file_is_not_removed(federation: Federation, tmp_path: Path) -> None:
+    """Its drain has set the broken chunk aside, whose other segments can still be read there."""
+    alice = federation.found()
+    alice.start()
+    machine = alice.add_node()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("node", "drain", "node-01")
+    (tmp_path / "film").write_bytes(bytes(range(250)) * 1200)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.ok("node", "drain", "node-01", "--undo")
+    flip_a_byte(machine)
+    alice.ok("node", "drain", "node-02@alice.media.collective")
+    wait_for(lambda: "node-02  empty" in alice.ok("node", "list").out, "the drain to end")
+    assert "has the only remains of 1 damaged file" in alice.run("node", "remove", "node-02").err

@@ -116,6 +116,27 @@ async def fill(node: RunningNode, count: int) -> dict[bytes, Path]:
     return dict(sorted(files.items()))
 
 
+@pytest.mark.parametrize("drained", ["node-01", "node-02"])
+@pytest.mark.parametrize("creates_elsewhere", [False, True])
+async def test_nodes_that_see_one_folder_delete_nothing(
+    home: Home, tmp_path: Path, drained: str, creates_elsewhere: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """node-02 stands on a pool that has node-01's disk, and that may put its own new files on another one."""
+    files = await fill(home.first, 3)
+    await fill(home.second, 3)
+    for name in ("chunks", "tmp"):
+        (home.second.folder / name).rename(tmp_path / name)
+        (home.second.folder / name).symlink_to(home.first.folder / name)
+    if creates_elsewhere:
+        probe = home.second.store.backend.probe
+        monkeypatch.setattr(home.second.store.backend, "probe", lambda leave, find: probe(b"", find))
+    await home.nodes.refresh()
+    home.drain.begin(f"{drained}@{OWN}")
+    await home.drain.tick(0.0)
+    assert all(path.exists() for path in files.values())
+    assert "use the same folder" in home.nodes.draining[f"{drained}@{OWN}"].message
+
+
 async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:
     """Each portion takes a minute here; only those of the last minute wait for the next round."""
     ids = list(await fill(home.first, 3 * CHUNKS_AT_ONCE + 1))

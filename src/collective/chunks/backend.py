@@ -135,6 +135,9 @@ class Backend(Protocol):
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
         Unreachable."""
 
+    def probe(self, leave: bytes, find: bytes) -> bool:
+        """Create the probe `leave`, if given and possible. Returns whether a node has created `find` in this place."""
+
     def changed_folders(self) -> Iterable[int]:
         """The folders where `load` may give other chunks than before. On a local disk the caller may stop early, and
         gets the rest first at the next call."""

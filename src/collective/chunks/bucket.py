@@ -338,6 +338,10 @@ class Bucket:
         """Always 0: an object that cannot be read stays in the index."""
         return 0
 
+    def probe(self, leave: bytes, find: bytes) -> bool:
+        """Always False: the claim on a bucket keeps other nodes out."""
+        return False
+
     def set_aside_count(self) -> int:
         """Excludes chunks that were stored again, since a bucket's quarantine is never emptied."""
         return self._index.broken_count()

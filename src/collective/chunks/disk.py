@@ -91,6 +91,7 @@ class Disk:
         self._last_ctimes: dict[int, float] = {}  # at the last check, listed or not
         self._size_blocks = 0  # when the disks last changed
         self._refused_path = ""  # a file whose creation failed with ENOSPC
+        self._last_probe: Path | None = None
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -263,6 +264,16 @@ class Disk:
                 if not self.is_local and os.fstat(file.fileno()).st_dev == self._opened.st_dev:
                     what = f"had its file {MARKER} moved or replaced"
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
+
+    def probe(self, leave: bytes, find: bytes) -> bool:
+        """The lock on the marker does not pass through a pool, nor through some network file systems."""
+        with contextlib.suppress(OSError):  # a read-only disk deletes nothing, and the other node leaves a probe too
+            if leave:
+                earlier, self._last_probe = self._last_probe, self.temporary / f"probe-{leave.hex()}"
+                self._last_probe.touch(0o600)
+                if earlier is not None:
+                    earlier.unlink()
+        return bool(find) and os.path.exists(self.temporary / f"probe-{find.hex()}")
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
         """Always "": the scrubber checks a disk's chunks."""

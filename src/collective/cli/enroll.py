@@ -14,6 +14,7 @@ from collective.core.printable import exact_text
 from collective.core.sizes import format_count
 from collective.daemon.joining import displaced_machine, enrol
 from collective.daemon.runtime import run
+from collective.health.component_findings import SAVE_REMAINS
 from collective.identity import ComponentKind
 from collective.wire import admission_pb2, control_pb2
 
@@ -132,3 +133,4 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> Non
     if found.contents_lost > len(found.lost_paths):
         say("    that counts queued and refused files too, which `collective pending` names")
     say(f"To keep them, empty it while it runs: collective node drain {name}; or fetch them: collective get PATH")
+    say(f"A drain leaves broken chunks behind: {SAVE_REMAINS}")

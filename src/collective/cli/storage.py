@@ -10,7 +10,7 @@ import click
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import LARGE_CHANGE_SECONDS, call, list_datastores, place_of, revoke_machine
 from collective.cli.mount_flush import flush_mounts
-from collective.cli.printing import fields_of, json_option, print_result, say, say_lines
+from collective.cli.printing import fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.report_text import (
     ask_report,
     holders_line,
@@ -23,7 +23,13 @@ from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
-from collective.health.component_findings import REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
+from collective.health.component_findings import (
+    REMOVE_EMBEDDED,
+    REPAIR_OR_REVOKE,
+    SAVE_REMAINS,
+    UNREGISTERED,
+    node_contents,
+)
 from collective.wire import control_pb2
 
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
@@ -62,6 +68,7 @@ def drain(name: str, undo: bool) -> None:
     """
     request = control_pb2.DrainNodeRequest(name=name, undo=undo)
     call(current_folder(), request, control_pb2.DrainNodeReply, need_running=True)
+    name = name.partition("@")[0]
     last = REMOVE_EMBEDDED if name == EMBEDDED_NODE else f"collective node remove {name}"
     draining = f"{name} is being emptied. When `collective node list` says that it is empty: {last}"
     print_result({"name": name, "draining": not undo}, [f"{name} is used again." if undo else draining])
@@ -74,6 +81,7 @@ def remove(name: str) -> None:
     """Take the node NAME out of this home, once it is empty. Its certificate is void then, and its name free."""
     home = current_folder()
     report = ask_report(home)
+    name = name.removesuffix(f"@{report['address'].rpartition('@')[2]}")
     if not report["running"]:
         raise Unreachable(NODES_UNKNOWN, f"start it: {home.start_line}")
     if name in _unregistered(report):
@@ -86,7 +94,16 @@ def remove(name: str) -> None:
         raise Refused(f"{name} does not answer", hint)
     if node["chunks"]:
         left = node_contents(node["used_bytes"], node["chunks"])
+        hint = "it is being emptied: `collective node list` shows how far" if node.get("draining") else hint
         raise Refused(f"{name} still has {left}", hint if node["used_bytes"] else f"{REPAIR_OR_REVOKE} {name}")
+    if node["quarantined"] or any(one.get("kind") == "files-lost" for one in report["findings"]):
+        found = revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, dry_run=True))
+        if found.contents_lost:
+            raise Refused(
+                f"{name} has the only remains of {format_count(found.contents_lost, 'damaged file')}",
+                f"{SAVE_REMAINS}; then: collective enroll revoke {name}",
+            )
+        note(*found.notes)
     revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed", only_if_empty=True))
     print_result({"name": name, "removed": True}, [f"{name} is removed. Stop it on its machine."])
 

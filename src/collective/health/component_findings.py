@@ -40,6 +40,7 @@ HOME_DISK_INODES = 100  # more than the coordinator's ballast frees
 HOME_DISK_SLOW_SECONDS = 5.0  # a busy disk takes a second or two
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
+SAVE_REMAINS = "to save what is left of a file, copy it from a mount with `dd if=FILE of=COPY bs=64K conv=noerror,sync`"
 REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 FREE_OWN_FILES = "give up what was removed (`collective trash empty`), remove files, or add storage"
 UNREGISTERED = "has not answered since the coordinator started"
@@ -489,8 +490,8 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " if this home had a bucket before a recovery, start it with that --storage-path;"
-            " else put them again from where they came, or remove them; to save what is left of one, copy it from a"
-            " mount with `dd if=FILE of=COPY bs=64K conv=noerror,sync` before you empty a quarantine folder",
+            f" else put them again from where they came, or remove them; {SAVE_REMAINS} before you empty a quarantine"
+            " folder",
             "files-lost",
         )
 

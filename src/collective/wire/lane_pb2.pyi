@@ -948,12 +948,20 @@ class HasRequest(_message.Message):
     STORE_ID_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    LEAVE_PROBE_FIELD_NUMBER: _builtins.int
+    FIND_PROBE_FIELD_NUMBER: _builtins.int
     handle: _builtins.int
     store_id: _builtins.bytes
     sender: _builtins.str
     """own coordinator only: a member; the answer also tells who sent the chunks lately"""
     check: _builtins.bool
     """this member's programs only: a chunk counts once the node has checked it"""
+    leave_probe: _builtins.bytes
+    """Own coordinator only; random. They show whether two nodes use one folder, as through a pool.
+    the node creates a file of that name
+    """
+    find_probe: _builtins.bytes
+    """the node looks for such a file"""
     @_builtins.property
     def chunk_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -967,10 +975,12 @@ class HasRequest(_message.Message):
         store_id: _builtins.bytes = ...,
         sender: _builtins.str = ...,
         check: _builtins.bool = ...,
+        leave_probe: _builtins.bytes = ...,
+        find_probe: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_ids", b"chunk_ids", "handle", b"handle", "sealed_sizes", b"sealed_sizes", "sender", b"sender", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_ids", b"chunk_ids", "find_probe", b"find_probe", "handle", b"handle", "leave_probe", b"leave_probe", "sealed_sizes", b"sealed_sizes", "sender", b"sender", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -983,6 +993,8 @@ class HasReply(_message.Message):
     PRESENT_FIELD_NUMBER: _builtins.int
     SENT_FIELD_NUMBER: _builtins.int
     SENT_BY_OTHERS_FIELD_NUMBER: _builtins.int
+    FOUND_PROBE_FIELD_NUMBER: _builtins.int
+    found_probe: _builtins.bool
     @_builtins.property
     def present(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
     @_builtins.property
@@ -999,10 +1011,11 @@ class HasReply(_message.Message):
         present: _abc.Iterable[_builtins.bool] | None = ...,
         sent: _abc.Iterable[_builtins.bool] | None = ...,
         sent_by_others: _abc.Iterable[_builtins.bool] | None = ...,
+        found_probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["present", b"present", "sent", b"sent", "sent_by_others", b"sent_by_others"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found_probe", b"found_probe", "present", b"present", "sent", b"sent", "sent_by_others", b"sent_by_others"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

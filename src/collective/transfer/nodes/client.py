@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -22,6 +23,7 @@ from collective.transfer.time_slices import by_count
 from collective.wire import lane_pb2
 
 CALL_TIMEOUT_SECONDS = 10.0
+PROBE_BYTES = 16
 HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
 CHUNKS_PER_CALL = 8192
@@ -51,6 +53,16 @@ class NodeCalls:
             found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
             node.is_empty &= not found
         return found
+
+    async def share_folder(self, one: NodeRecord, other: NodeRecord) -> bool:
+        """Whether either node sees a file that the other creates. Both ways: a pool sees what its disks get, but may
+        put a file of its own on any of them. Raises: Unreachable."""
+        first, second = os.urandom(PROBE_BYTES), os.urandom(PROBE_BYTES)
+        for node, leave, find in (one, first, b""), (other, second, first), (one, b"", second):
+            request = lane_pb2.HasRequest(leave_probe=leave, find_probe=find)
+            if (await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS)).found_probe:
+                return True
+        return False
 
     async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         """Have a node send chunks to another node. Its connection stays: `Unreachable` is mostly about the other."""

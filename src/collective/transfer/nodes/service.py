@@ -288,6 +288,10 @@ class NodeService:
         if only_sent:
             present = [there and member in sent for there, sent in zip(present, senders, strict=True)]
         reply = lane_pb2.HasReply(present=present)
+        if (request.leave_probe or request.find_probe) and not request.handle:
+            self._refuse_if_hung()
+            probe = self.store.watch.timed()(self.store.backend.probe)
+            reply.found_probe = await asyncio.to_thread(probe, request.leave_probe, request.find_probe)
         if request.sender:
             reply.sent.extend(member in sent for sent in senders)
             reply.sent_by_others.extend(bool(sent) and member not in sent for sent in senders)

@@ -66,6 +66,7 @@ class NodeDrain:
     def begin(self, name: str, *, undo: bool = False) -> None:
         """Empty a node from now on, or use it again. May be repeated. Raises: NotFound, Refused (there is no other),
         Full, Misconfigured (it cannot be remembered)."""
+        name = name.removesuffix(f"@{self.own_domain}")
         address = f"{name}@{self.own_domain}"
         known = {node.address for node in self.nodes.locations_to_read()}
         if address not in known:
@@ -154,7 +155,7 @@ class NodeDrain:
     ) -> set[bytes]:
         """Delete from a node the chunks that `others` have, and copy the rest to `target`, or to the best node. Returns
         the ids that are gone from the node; a call a minute later deletes the copied ones. Raises: Full,
-        Unreachable."""
+        Unreachable, Misconfigured (two of them share a folder)."""
         try:
             left, staying = await self._delete_copied(node, chunks, others)
         except UnreadableChunks:
@@ -178,8 +179,15 @@ class NodeDrain:
             left = {id_: size for id_, size in chunks if id_ in here}
             for other in staying:
                 async with self._asking_store(other, chunks):
-                    for id_ in await self.nodes.client.present_on(other, b"", [*left.items()], check=True):
-                        del left[id_]
+                    copied = await self.nodes.client.present_on(other, b"", [*left.items()], check=True)
+                if copied and await self.nodes.client.share_folder(node, other):
+                    raise Misconfigured(
+                        f"{node.address.local_part} and {other.address.local_part} use the same folder, as through a"
+                        " pool, so what one deletes is gone at both",
+                        "keep the node that sees all the files; stop the other, then: collective enroll revoke NAME",
+                    )
+                for id_ in copied:
+                    del left[id_]
             if elsewhere := here - left.keys():
                 await self.nodes.client.delete_chunks(node, sorted(elsewhere))
         return left, staying

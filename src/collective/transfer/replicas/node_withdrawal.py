@@ -24,6 +24,7 @@ from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
 NAMED_AT_MOST = 5
+KEEP_DISK = "some files count as lost (`collective status`). If a disk of this node's pool is missing, keep that disk"
 
 
 @dataclass(frozen=True)
@@ -71,6 +72,8 @@ class NodeWithdrawal:
                     path = (await asyncio.to_thread(queued, store_id)).path_of_version(version_id) or path
                 if path not in (self.catalog.reader.store(store_id).path, *reply.lost_paths):
                     reply.lost_paths.append(path)
+        if not reply.contents_lost and await asyncio.to_thread(self._has_lost_files):
+            reply.notes.append(KEEP_DISK)
         return reply
 
     async def withdraw_empty(self, address: str) -> None:
@@ -96,6 +99,11 @@ class NodeWithdrawal:
         if away := [name for name in absent_nodes(self.catalog.reader, others) if name != address]:
             raise Unreachable(f"{', '.join(away)} does not answer")
         return await list_chunks(self.nodes, others)
+
+    def _has_lost_files(self) -> bool:
+        """Whether no other home has one of the lost versions. A node does not know what was missing at its start."""
+        own, lost = {self.catalog.own_domain}, all_lost_here(self.catalog.writer)
+        return any(set(self.catalog.reader.holders(*version)) <= own for version in lost)
 
     def _set_aside(self, address: str) -> frozenset[bytes] | None:
         """The ids of the chunks that a node cannot give; None when it does not answer."""
