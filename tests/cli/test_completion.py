@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from click.shell_completion import BashComplete
+from click.shell_completion import BashComplete, ZshComplete
 from click.testing import CliRunner
 
-from collective.cli.completion import VARIABLE
+from collective.cli.completion import VARIABLE, ZSH_CORRECTIONS
 from collective.cli.main import collective
 
 
@@ -15,6 +15,10 @@ def test_each_shell_has_its_script(shell: str) -> None:
     done = CliRunner().invoke(collective, ["completion", shell])
     assert done.exit_code == 0
     assert f"{VARIABLE}={shell}_complete" in done.output
+
+
+def test_the_corrections_for_zsh_fit_the_script_of_click() -> None:
+    assert all(old in ZshComplete.source_template for old in ZSH_CORRECTIONS)
 
 
 @pytest.mark.parametrize(

@@ -24,11 +24,18 @@ from collective.core.unsent_count import LISTED_CHANGES, format_unsent
 from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder, default_home
 
 if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
     from collective.daemon.home import Home
     from collective.daemon.unsent_changes import UnsentJournal
 
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+
+def complete_folder(context: click.Context, parameter: click.Parameter, typed: str) -> list[CompletionItem]:
+    """For `shell_complete` of an option that takes a folder or other text."""
+    return click.Path(file_okay=False).shell_complete(context, parameter, typed)
 
 
 class NamedPath(click.Path):

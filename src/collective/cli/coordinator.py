@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from collective.cli.arguments import Pasted, address_option, config_option, current_home, typed_options
+from collective.cli.arguments import Pasted, address_option, complete_folder, config_option, current_home, typed_options
 from collective.cli.join_by_invite import print_waiting
 from collective.cli.printing import note
 from collective.core.sizes import parse_size
@@ -52,6 +52,7 @@ ONE_START = ("without", "come_back", "debug", "parent")
     "--storage-path",
     default="",
     metavar="PLACE",
+    shell_complete=complete_folder,
     help="Folder or s3://BUCKET/PREFIX for the stored data (default: `storage` in the home).",
 )
 @address_option(

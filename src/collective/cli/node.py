@@ -17,7 +17,14 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from collective.cli.arguments import Pasted, address_option, config_option, current_folder, current_home
+from collective.cli.arguments import (
+    Pasted,
+    address_option,
+    complete_folder,
+    config_option,
+    current_folder,
+    current_home,
+)
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import note
 from collective.core.errors import Misconfigured
@@ -69,6 +76,7 @@ NODE_DATA_ADDRESS = "127.0.0.1:8003"
     "--storage-path",
     default="",
     metavar="PLACE",
+    shell_complete=complete_folder,
     help="Folder or s3://BUCKET/PREFIX for the stored data (default: `storage` in its home).",
 )
 @address_option("--lane", help="Where to accept data connections (default: as enrolled, else 127.0.0.1:8003).")
